@@ -5,8 +5,6 @@ build/tests/components.lock is a lock file with the versions that are in the cac
 can add Debian packages only while the mirror has the same versions of their libraries.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

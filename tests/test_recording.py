@@ -1,7 +1,5 @@
 """The README's animation shows what the transcript says."""
 
-from __future__ import annotations
-
 from tests.tools import recording
 from tests.tools.recording import Command
 

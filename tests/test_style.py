@@ -1,7 +1,5 @@
 """The rules that hold for every file of the project: types, lint, shell, and the direction of imports."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys
@@ -11,6 +9,7 @@ import pytest
 
 ROOT = Path(__file__).parent.parent
 BIN = Path(sys.executable).parent
+ON_MACHINES = [f"recipes/nodebake/{name}" for name in ("agent", "installer", "protocol", "kubectl_plugin.py")]
 
 
 @pytest.mark.parametrize(
@@ -21,6 +20,7 @@ BIN = Path(sys.executable).parent
         ("codespell",),
         ("lint-imports", "--no-cache"),
         ("mypy",),
+        pytest.param(("mypy", "--python-version=3.11", *ON_MACHINES), marks=pytest.mark.slow),
     ],
     ids=" ".join,
 )

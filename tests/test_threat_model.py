@@ -1,7 +1,5 @@
 """Each section of the threat model says what remains possible, and has tests in threat_model.yaml."""
 
-from __future__ import annotations
-
 import ast
 import re
 from functools import cache

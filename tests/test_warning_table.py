@@ -1,7 +1,5 @@
 """The table of warnings generates their page, and cluster files keep the effect of the names that 0.4.0 printed."""
 
-from __future__ import annotations
-
 import pytest
 
 from nodebake.builder.util.installation import PACKAGE

@@ -1,7 +1,5 @@
 """Run a benchmark. tests/bench/README.md describes them."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import platform

@@ -3,8 +3,6 @@
 Both are measured on the same machines of the lab, one after the other. README.md describes what is compared.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

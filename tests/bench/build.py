@@ -1,7 +1,5 @@
 """Build the sample cluster with warm caches, and compare the time with the least work for the same artifacts."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

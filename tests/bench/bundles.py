@@ -1,7 +1,5 @@
 """Measure bundles and restarts for changes of the sample cluster, its full ISOs, and the time of a small update."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Time each `doit` command that needs no lab, for a usual site and for one that is ten times as large."""
 
-from __future__ import annotations
-
 import re
 import tempfile
 from collections.abc import Sequence

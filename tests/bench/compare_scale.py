@@ -1,7 +1,5 @@
 """Build large.yaml, and compare the time with the previous release and with a build that has no lock file."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

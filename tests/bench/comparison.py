@@ -1,7 +1,5 @@
 """Measure the working tree and the previous release in alternating rounds. Both use the same cache of components."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Compare the first build from Go modules with that of the previous release."""
 
-from __future__ import annotations
-
 import re
 import sys
 import tempfile

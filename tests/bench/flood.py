@@ -4,8 +4,6 @@ etcd, kube-apiserver, kube-controller-manager and nodebake-controller run as in 
 does what a kubelet does until it has its certificates. README.md describes what is measured.
 """
 
-from __future__ import annotations
-
 import base64
 import http.client
 import json

@@ -3,8 +3,6 @@
 README.md describes the method, and what containers leave out.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import tempfile
@@ -138,7 +136,7 @@ def _read(file: Path) -> str:
     """Return the text of a kernel file, or "" if its process or group has ended."""
     try:
         return file.read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""
 
 

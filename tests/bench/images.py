@@ -1,7 +1,5 @@
 """Unpack layers with Debian's squashfs-tools, which every build keeps in its cache."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

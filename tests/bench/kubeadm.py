@@ -4,8 +4,6 @@ The machines get what a disk image made for kubeadm has: all programs are instal
 programs are those of Nodebake's payloads. README.md lists the other choices.
 """
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Time the `doit` commands that start, change and stop a lab, with one machine."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Iterator, Sequence

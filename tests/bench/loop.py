@@ -1,7 +1,5 @@
 """Measure the daily loop against the previous release: a bundle after one edit, and `doit diff` of a large cluster."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Measure one run of a command, and the least work that any build has to do."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import resource

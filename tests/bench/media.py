@@ -1,7 +1,5 @@
 """Compare writing the sample's tarballs and ISOs with tar, xorriso and openssl, two machines at a time."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Compare builds that add 1 GB of weights with `cp` and `sha256sum`, and measure the bundle for one changed file."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

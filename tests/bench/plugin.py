@@ -1,7 +1,5 @@
 """Time each `kubectl nodebake` command in a lab of one machine, with one application and with ten."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Lose one machine with a database of 2 GB, and restore the site."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """The programs of rollout.py. Each runs in its own process, with the agent of a control plane in a folder."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """One round of rollout.py. It imports product and benchmark from PYTHONPATH, which may name the previous release."""
 
-from __future__ import annotations
-
 import json
 import resource
 import sys

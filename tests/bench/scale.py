@@ -3,8 +3,6 @@
 README.md describes what is measured.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Compare a Kubernetes patch for many sites with the same patch for one site, in time and in bytes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

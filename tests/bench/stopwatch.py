@@ -1,7 +1,5 @@
 """Time shell commands as a user types them, at two sizes, each beside a reference from the same run."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Write measurements as a table for the README and as JSON for programs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass

@@ -1,7 +1,5 @@
 """Test the measurement on small data. No time is asserted."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

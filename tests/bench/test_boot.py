@@ -1,7 +1,5 @@
 """Test the report of boot times and the watcher that measures them. No machine boots, and no time is asserted."""
 
-from __future__ import annotations
-
 import json
 import re
 import ssl

@@ -1,7 +1,5 @@
 """The comparisons with the previous release take turns, and count correctly."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.bench import compare_scale, comparison, measure

@@ -1,7 +1,5 @@
 """That the flood measures what it says: a small one, with every part of it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.bench import flood

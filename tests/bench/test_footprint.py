@@ -1,7 +1,5 @@
 """Test how the footprint is added up. No machine boots."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Check the sizes of the sample's ISOs. Unlike times, they do not depend on the build host's load."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.conftest import Project

@@ -1,7 +1,5 @@
 """Test the memory for pulls with a few nodes. No time is asserted."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the benchmark of rollouts with a few machines. No time is asserted."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """That the bench of large clusters bakes what it says, and counts as it says."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 

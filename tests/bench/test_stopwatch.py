@@ -1,7 +1,5 @@
 """Each command has a benchmark and a figure, and the stopwatch reports what has run. No time is asserted."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Boot six machines and apply small changes, in turns with the previous release."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Compare builds whose chart gets unused values with the same build without them, in processor time."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import sys

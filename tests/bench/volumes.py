@@ -1,7 +1,5 @@
 """Copy and restore volumes of a control plane and of a worker, and compare with local restic on the same files."""
 
-from __future__ import annotations
-
 import os
 import resource
 import shutil

@@ -6,8 +6,6 @@ Arguments: CA, certificate, key, how many nodes there will be (it ends when all 
 control planes.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import ssl
@@ -20,7 +18,7 @@ def ready(context: ssl.SSLContext, address: str) -> bool:
     try:
         connection.request("GET", "/readyz")
         return connection.getresponse().status == 200
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return False
     finally:
         connection.close()
@@ -39,7 +37,7 @@ def follow(context: ssl.SSLContext, address: str, reported: set[str], count: int
             if conditions.get("Ready") == "True" and name not in reported:
                 reported.add(name)
                 tell(name)
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         pass
     finally:
         connection.close()

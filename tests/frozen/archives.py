@@ -1,7 +1,5 @@
 """Select the stored data among the files of scenario.run(), and write the archives of a sample."""
 
-from __future__ import annotations
-
 import tarfile
 from collections.abc import Iterable
 from fnmatch import fnmatch

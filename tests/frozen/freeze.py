@@ -1,7 +1,5 @@
 """Freeze what a release stores. Run as root: python -m tests.frozen.freeze VERSION"""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

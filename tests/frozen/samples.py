@@ -1,7 +1,5 @@
 """Unpack the frozen samples, and find the files in them that nothing has read."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

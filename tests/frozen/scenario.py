@@ -1,7 +1,5 @@
 """Let a release install, update and back up a small cluster in the lab, and copy what it has stored."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

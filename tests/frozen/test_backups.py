@@ -1,7 +1,5 @@
 """The backups and the copies that each release has left at a backup target can be restored."""
 
-from __future__ import annotations
-
 import base64
 import io
 import shutil

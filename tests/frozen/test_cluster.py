@@ -1,7 +1,5 @@
 """The agent reads the records that each release has left in Kubernetes objects."""
 
-from __future__ import annotations
-
 import json
 from http import HTTPStatus
 from pathlib import Path

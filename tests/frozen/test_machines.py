@@ -1,7 +1,5 @@
 """The agent reads what each release has left on a control plane and on a worker."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from unittest.mock import Mock

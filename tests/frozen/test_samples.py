@@ -1,7 +1,5 @@
 """The rules for the samples themselves."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

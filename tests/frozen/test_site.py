@@ -1,7 +1,5 @@
 """The build host continues the site of each release."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Run upstream's example of an aggregated API server against a cluster that has Nodebake's objects."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

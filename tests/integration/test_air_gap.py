@@ -1,7 +1,5 @@
 """Follow the page "Build inside the air gap" as a new user without a network and without Go, one month later."""
 
-from __future__ import annotations
-
 import json
 import os
 import pwd
@@ -9,7 +7,6 @@ import re
 import shlex
 import shutil
 import subprocess
-import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path

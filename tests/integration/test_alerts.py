@@ -1,7 +1,5 @@
 """The documented values of kube-prometheus-stack, with the real Helm and the real promtool."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test how a machine reports connection problems with API servers, and differences between their clocks and its own."""
 
-from __future__ import annotations
-
 import errno
 import http.server
 import ipaddress

@@ -1,7 +1,5 @@
 """Read built artifacts with common tools: tar, gzip, unsquashfs, bsdtar, xorriso, openssl and containerd."""
 
-from __future__ import annotations
-
 import base64
 import gzip
 import hashlib

@@ -1,7 +1,5 @@
 """A backup command in a real container of runc, with readers that are slow or give up."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Upload backups with the payload's rclone, to SeaweedFS and to a mounted path."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

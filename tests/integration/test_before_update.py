@@ -1,7 +1,5 @@
 """Keep and find the data from before an update, with a real API server, the nodes' programs, and restic."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

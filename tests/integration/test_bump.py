@@ -1,7 +1,5 @@
 """Run `bump` in a copy of the project, with a small component from a local web server and a local Go proxy."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import subprocess

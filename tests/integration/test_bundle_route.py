@@ -1,7 +1,5 @@
 """The directory has the bundles that lead a site through each minor version, whatever earlier receipts have said."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

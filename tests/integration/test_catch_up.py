@@ -1,7 +1,5 @@
 """Machines from old ISOs, beside a real etcd and the content service of a control plane."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

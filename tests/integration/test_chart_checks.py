@@ -1,7 +1,5 @@
 """The real API server and Helm judge extraObjects and helmCharts. Many cases share one start of the server."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

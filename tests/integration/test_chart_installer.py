@@ -3,8 +3,6 @@
 No controller-manager runs, so a hook's Job never finishes. The tests use that to hold Helm in the middle of its work.
 """
 
-from __future__ import annotations
-
 import base64
 import gzip
 import io

@@ -1,7 +1,5 @@
 """The build warns about values that do nothing, and about Secrets that change in each upgrade. Helm is the real one."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

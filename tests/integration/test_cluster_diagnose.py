@@ -1,7 +1,5 @@
 """`nodebake diagnose --cluster` with the real content service, and a worker's real follower."""
 
-from __future__ import annotations
-
 import os
 import tarfile
 from collections.abc import Iterator

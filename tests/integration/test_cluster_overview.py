@@ -3,8 +3,6 @@
 There are no controllers, so the tests write the status of workloads and pods.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import time

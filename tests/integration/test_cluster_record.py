@@ -1,7 +1,5 @@
 """Keep the cluster's record in a real etcd and on the disks of control planes, also across `nodebake recover`."""
 
-from __future__ import annotations
-
 import base64
 import json
 import zlib

@@ -1,7 +1,5 @@
 """Download through a real proxy, from real registries, with a company's CA and logins."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """doit compares kernelModules, binaries and objects with the real operating system image and components."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Shell completion: the candidates in a site, and the Tab key in real shells."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

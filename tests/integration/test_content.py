@@ -1,7 +1,5 @@
 """Test the content service and the update bundle: who gets what, and that copies outlive a control plane."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

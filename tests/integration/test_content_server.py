@@ -1,7 +1,5 @@
 """Test the limits of the content service's HTTPS server with real sockets. Anybody on the network can reach it."""
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import http.client
@@ -158,7 +156,7 @@ def exchange(connection: socket.socket, request: bytes) -> tuple[int, bytes]:
         with http.client.HTTPResponse(connection) as response:
             response.begin()
             return response.status, response.read()
-    except (ConnectionError, ssl.SSLError):
+    except ConnectionError, ssl.SSLError:
         return 0, b""
 
 

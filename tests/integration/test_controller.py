@@ -1,7 +1,5 @@
 """Test the controller on control planes: its decisions alone, and the whole daemon with a real API server."""
 
-from __future__ import annotations
-
 import base64
 import gzip
 import itertools

@@ -3,8 +3,6 @@
 The tests grant the turns. Mounts, services and the checks of the host are replaced.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Resolve, lock and unpack packages of a small signed archive, which is served on loopback, with the real apt."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The build gives each definition one owner. The real Helm chooses the files of crds/."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Compare what `doit diff` predicts with what the agent finds in the artifacts that are built afterwards."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

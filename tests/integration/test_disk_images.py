@@ -1,7 +1,5 @@
 """Read the result of `doit disk` with this computer's own programs."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

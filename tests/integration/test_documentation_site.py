@@ -1,7 +1,5 @@
 """The documentation site works in a real browser, without any other host."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The task graph from an operator's view. Every test runs doit in a copy of the project."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

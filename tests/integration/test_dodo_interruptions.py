@@ -1,7 +1,5 @@
 """Test interrupted, parallel and simultaneous builds, and other cases that pack a payload again and again."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import pty

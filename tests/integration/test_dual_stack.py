@@ -3,8 +3,6 @@
 Nodes and pods are only network namespaces. The test plays the parts of netplan and the kubelet.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Replace the key that encrypts Secrets in etcd, round by round, with a real API server."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress

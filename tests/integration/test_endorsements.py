@@ -1,7 +1,5 @@
 """Endorse the cluster's CAs with OpenSSL as the company's CA, and try the chains with real servers and clients."""
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import ExitStack, closing
 from dataclasses import replace

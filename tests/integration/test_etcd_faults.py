@@ -4,8 +4,6 @@ A power cut kills the programs, but keeps what they have written. A clock jump o
 shares the host's clock. Each run has a new seed, which pytest prints in its header.
 """
 
-from __future__ import annotations
-
 import base64
 import ctypes
 import json

@@ -1,7 +1,5 @@
 """Test with real etcd how members begin a cluster, repair it by themselves, and what `nodebake recover` does."""
 
-from __future__ import annotations
-
 import json
 import mmap
 import random

@@ -1,7 +1,5 @@
 """Test how etcd machines ask each other for their state, and whom they trust."""
 
-from __future__ import annotations
-
 import json
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Test the maintenance of etcd's database with real members: a full database is reported, and accepts writes again."""
 
-from __future__ import annotations
-
 import base64
 import itertools
 import logging

@@ -1,7 +1,5 @@
 """Change each key of the cluster file in turn. The change reaches a machine, or is refused with a procedure."""
 
-from __future__ import annotations
-
 import copy
 import json
 from collections.abc import Iterator

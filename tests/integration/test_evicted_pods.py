@@ -1,7 +1,5 @@
 """Test what a drain does to pods without a controller, and what its plan says, with the real API server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import nullcontext
 from dataclasses import replace

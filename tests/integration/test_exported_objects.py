@@ -1,7 +1,5 @@
 """What kubectl has exported from one real control plane passes the build's checks, and works in another one."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Modules and AppArmor profiles of extra packages are checked with Debian's kernel, kmod and AppArmor."""
 
-from __future__ import annotations
-
 import lzma
 import shutil
 from collections.abc import Iterator

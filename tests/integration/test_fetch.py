@@ -1,7 +1,5 @@
 """Test how first boot downloads a payload. The program runs as a process, and the servers misbehave on purpose."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import subprocess

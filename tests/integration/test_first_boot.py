@@ -1,7 +1,5 @@
 """Test how the first-boot program verifies artifacts. A real shell runs it, with all paths below a temporary folder."""
 
-from __future__ import annotations
-
 import io
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A new cluster looks for an earlier installation, with the real API server, the controller and rclone."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

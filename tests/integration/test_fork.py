@@ -1,7 +1,5 @@
 """A clone that has forgotten `git pull` tries every entrance of a cluster with a real etcd and API server."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """No everyday git command forks a site's history unnoticed, and the remedies work as they are printed."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

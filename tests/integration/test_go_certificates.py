@@ -1,7 +1,5 @@
 """The build refuses the CAs that Go cannot load, and accepts unusual ones that Go loads."""
 
-from __future__ import annotations
-
 import shlex
 import ssl
 import subprocess

@@ -1,7 +1,5 @@
 """go-licenses.yaml has the licences that Trivy recognizes in the pinned Go modules."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

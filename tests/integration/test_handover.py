@@ -1,7 +1,5 @@
 """Follow the page "Hand over media" as operator and as reviewer, and check what each kind of build lists."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sqlite3

@@ -3,8 +3,6 @@
 The site has the dodo.py and the doit.cfg that operators have in their repositories, which must keep working.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

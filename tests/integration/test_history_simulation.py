@@ -1,7 +1,5 @@
 """Two clones, reverts, skipped bundles, rollbacks, reboots and restores break no rule of history and consent."""
 
-from __future__ import annotations
-
 import shutil
 from collections import Counter
 from functools import cache

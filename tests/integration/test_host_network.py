@@ -1,7 +1,5 @@
 """Test the checks of the network against the real kernel and nft. Real connections show what is true."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Compare a node with what other projects expect of it (networks.md). None of them runs here."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

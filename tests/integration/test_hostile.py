@@ -4,8 +4,6 @@ A build either accepts the input or ends with a BakeError. It never ends with a 
 cache, and reads no input forever. Most examples are generated.
 """
 
-from __future__ import annotations
-
 import functools
 import gzip
 import hashlib

@@ -1,7 +1,5 @@
 """A supplier's chart tries to get the site's secrets into a request, a record or a message."""
 
-from __future__ import annotations
-
 import base64
 import json
 import select

@@ -6,8 +6,6 @@ field. A parser for each format (reading.py) reads the files. The results may di
 line, directive, word or path.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator
@@ -676,7 +674,7 @@ def test_any_text_without_quotes(data: st.DataObject, harmless: dict[str, Harmle
         return
     try:
         (parsed_text,) = at(read, loc[:-2]) if key else (at(read, loc),)
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         return  # the text has changed the structure of the file
     if read == as_read(with_text(before.tree, loc, parsed_text)):
         wanted = expected(loc, parsed_text, before, after)
@@ -753,7 +751,7 @@ def test_templates_quote_text_that_no_rule_has_checked(old: str, harmless: dict[
         after = replace_text(before.cluster, old, new)
         try:
             files = render(after, renamed(before.secrets, before.cluster, after))
-        except (BakeError, ValueError):
+        except BakeError, ValueError:
             return
         actual = {place: reading.content(file) for place, file in files.items()}
         swapped = {old: new.rstrip("/")} if old.startswith("http:") else {old: new}

@@ -1,7 +1,5 @@
 """Test how the agent keeps the payload's images in containerd's store, with a fake ctr and with containerd."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Interrupt the agent at each of its changes to the disk."""
 
-from __future__ import annotations
-
 import shutil
 from functools import cache
 from pathlib import Path

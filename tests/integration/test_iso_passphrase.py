@@ -1,7 +1,5 @@
 """The build host and the installer agree on passphrases of ISOs and on recovery keys, with the real age."""
 
-from __future__ import annotations
-
 import os
 import re
 import termios

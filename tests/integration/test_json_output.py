@@ -1,7 +1,5 @@
 """The JSON output and the exit codes of `doit validate` and `doit info`, for a cluster that is not built."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the connections that workers keep for their reports, with the real client, server and sockets."""
 
-from __future__ import annotations
-
 import json
 import socket
 import ssl

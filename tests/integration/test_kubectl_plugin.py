@@ -3,8 +3,6 @@
 There is no kubelet. A wrapper of kubectl ignores the pod's phase, and runs the program of `kubectl exec` on this host.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Test the program that runs before the kubelet: it restores links to certificates after a power failure."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The programs of 1.34 stand for 1.35: they too lack policy files, and have mutati
 API server stands for 1.36, which it emulates.
 """
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

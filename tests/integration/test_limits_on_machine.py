@@ -1,7 +1,5 @@
 """Test what a real API server refuses to store, and its audit log, for machines and service accounts."""
 
-from __future__ import annotations
-
 import base64
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Test requirements.txt: complete, within the version ranges of pyproject.toml, and installable with hashes only."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import tomllib

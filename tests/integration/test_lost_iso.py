@@ -1,7 +1,5 @@
 """Try every secret file of a lost control plane ISO on the generation after "Revoke a control plane's ISO"."""
 
-from __future__ import annotations
-
 import re
 import tarfile
 from collections.abc import Callable, Iterator

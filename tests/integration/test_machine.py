@@ -5,8 +5,6 @@ Stand-ins replace the mounts and the entry point. The agent then runs in this pr
 tests/unit/agent/install tests the rest of the agent.
 """
 
-from __future__ import annotations
-
 import fcntl
 import gzip
 import io

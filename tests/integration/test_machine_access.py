@@ -1,7 +1,5 @@
 """Test that only current machines get the blobs of payloads and updates, whatever else a client knows."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

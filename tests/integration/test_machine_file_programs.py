@@ -1,7 +1,5 @@
 """The real containerd, systemd, udev, sudo and sshd check the operator's files."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import pytest

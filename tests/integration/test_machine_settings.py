@@ -1,7 +1,5 @@
 """Build a cluster with all settings of the machines."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The manual's example of an application passes the build's checks."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Build and update three sites from one base file, with real components."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

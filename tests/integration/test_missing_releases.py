@@ -1,7 +1,5 @@
 """An application that is gone is reported, restored without Helm, and installed from scratch only after a decision."""
 
-from __future__ import annotations
-
 import base64
 import json
 import subprocess

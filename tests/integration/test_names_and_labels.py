@@ -1,7 +1,5 @@
 """Names with dots, labels of roles and 127.0.0.1, as cluster files of other installers have them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Check network settings with Debian's netplan, as a build does."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Test the program `nodebake` on healthy and broken machines of every role, before, during and after first boot."""
 
-from __future__ import annotations
-
 import base64
 import gzip
 import hashlib

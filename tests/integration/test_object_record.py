@@ -1,7 +1,5 @@
 """The operator's objects are applied when they change, and deleted after a confirmed plan, on a real API server."""
 
-from __future__ import annotations
-
 import base64
 import json
 import random

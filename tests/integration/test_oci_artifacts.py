@@ -1,7 +1,5 @@
 """Follow charts and signatures from a real registry through the build and the content service to real clients."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """The operating system image, built from Debian's real packages, and read with unsquashfs."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

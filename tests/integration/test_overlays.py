@@ -1,7 +1,5 @@
 """Check the rendered overlays of every role in every sample cluster, with linters, parsers and the real programs."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Only control planes write Nodebake's own ConfigMaps, on a real API server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A pipeline's runner has only a clone of the operator's repository, the key, and a download cache."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Test who can put pods and volumes on tainted control planes, with the real API server and scheduler."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Send IPv6 packets through the rules that guard the policy enforcer. The node and its pods are network namespaces."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

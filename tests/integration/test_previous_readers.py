@@ -4,8 +4,6 @@ If a test fails, a format has changed in a way that the previous release cannot 
 new field, and all refuse a new member of an enum. Put the new fact into a record of its own.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys
@@ -70,7 +68,7 @@ def known_part(current: Any, previous: Any) -> Any:
             current = {"record": {name: item for name, item in current["record"].items() if name in previous["record"]}}
         return {key: known_part(item, previous.get(key)) for key, item in current.items()}
     if isinstance(current, list) and isinstance(previous, list) and len(current) == len(previous):
-        return list(map(known_part, current, previous))
+        return list(map(known_part, current, previous, strict=True))
     return current
 
 

@@ -1,7 +1,5 @@
 """The working tree continues a site that the code of the previous release has created."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

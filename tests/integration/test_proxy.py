@@ -1,7 +1,5 @@
 """A proxy in the environment gets only containerd's pulls from outside. test_overlays.py has the API server's test."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import urllib.request

@@ -1,7 +1,5 @@
 """A check with the notes of the last one finds what a complete check finds. Helm and the server are real."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`kubectl nodebake grant` and the published status, with the real kubectl, API server and both controllers."""
 
-from __future__ import annotations
-
 import base64
 import json
 import subprocess

@@ -3,8 +3,6 @@
 There is no scheduler and no kubelet. The test binds the pods and writes their status.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

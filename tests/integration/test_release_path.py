@@ -1,7 +1,5 @@
 """Build a cluster as most operators do: from upstream's releases, on a build host without Go."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from urllib.parse import urlsplit
 

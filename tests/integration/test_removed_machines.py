@@ -1,7 +1,5 @@
 """Test what a removed machine can still do and get, and what a plan says about it, with the real API server."""
 
-from __future__ import annotations
-
 import urllib.error
 from collections.abc import Iterator
 from contextlib import nullcontext

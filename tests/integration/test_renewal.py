@@ -1,7 +1,5 @@
 """Run doit on the sample cluster when its first certificate has nine days left."""
 
-from __future__ import annotations
-
 import subprocess
 from datetime import timedelta
 from pathlib import Path

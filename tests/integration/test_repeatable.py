@@ -1,7 +1,5 @@
 """The same inputs give the same bytes at another time, in another folder, and in another environment."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import os

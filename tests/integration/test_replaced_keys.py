@@ -1,7 +1,5 @@
 """Test with the real age how a control plane uses a new backup key and a new workers' key."""
 
-from __future__ import annotations
-
 import shutil
 import tarfile
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The report of a real build, and reports in a real browser."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from pathlib import Path

@@ -3,8 +3,6 @@
 There is no kubelet, scheduler or provisioner. A thread stands for them, and the programs of a node run on this host.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """`nodebake restore namespace` after real accidents, with the API server, the controller-manager, Helm and restic."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A rollback returns objects and Helm releases to what ran, with the real controller, API server and Helm."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Combine the real node files of two builds, as a rollback does."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import socket

@@ -3,8 +3,6 @@
 There are no kubelets and no controllers of Kubernetes. The tests create the pods and write their status.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 import time

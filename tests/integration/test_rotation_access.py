@@ -5,8 +5,6 @@ turn. The second gets the certificates of each round. The controller has only th
 after a failed activation or a rollback.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Apply the changes of a later build to a running cluster, with a real API server."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Read a namespace's objects from the real API server, and store them with the real rclone and age."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import subprocess

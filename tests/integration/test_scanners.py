@@ -1,7 +1,5 @@
 """Trivy and Grype find planted advisories in the bills of materials of a real build."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Callable, Sequence

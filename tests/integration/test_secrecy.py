@@ -1,8 +1,6 @@
 """Build a cluster with every kind of secret. Only the secret store and the artifacts may contain secrets: no other
 file, no output, and nothing in /proc."""
 
-from __future__ import annotations
-
 import base64
 import os
 import re

@@ -1,7 +1,5 @@
 """Check Debian's signed shim and GRUB against the variables of Debian's OVMF."""
 
-from __future__ import annotations
-
 import hashlib
 import struct
 import subprocess

@@ -1,7 +1,5 @@
 """Send a real journal and an audit log to a real rsyslog, with the unit's command and the payload's programs."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Test that baked and added container images follow the same rules, and that control planes serve both."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import hashlib

@@ -1,7 +1,5 @@
 """Upstream's settings with the real programs: the checks on the build host, and the effect on a control plane."""
 
-from __future__ import annotations
-
 import json
 import re
 import ssl

@@ -1,7 +1,5 @@
 """Components that are compiled with Kubernetes' libraries, and not with their own, work with a real API server."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Build the wheel, install it in a new environment, and use it in an operator's own folders."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

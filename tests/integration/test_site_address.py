@@ -1,7 +1,5 @@
 """Check a site address with the real kernel, netplan and keepalived, in network namespaces."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """A cluster's keys survive the loss of the site's directory: git has the store, and the user has the site key."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

@@ -1,7 +1,5 @@
 """Save bundles and added images with the payload's rclone and restic, and bring them to another content service."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

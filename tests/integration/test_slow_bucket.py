@@ -1,7 +1,5 @@
 """Copy a worker's volume to SeaweedFS over a link that is slow, stalls or fails."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

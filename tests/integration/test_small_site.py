@@ -1,7 +1,5 @@
 """Build a small site that uses most keys at once, from fake components."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A stop holds for every command that builds, also when its check is up to date."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """Start the real daemons, and compare the files that they open with the inputs by which updates restart them."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import struct

@@ -1,7 +1,5 @@
 """Test `doit diff` and `doit update` with the sample cluster."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

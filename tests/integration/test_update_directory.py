@@ -1,7 +1,5 @@
 """Write the bundles of several clusters into one directory, and read them as the machines do."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Download upstream's charts and manifests from a local server."""
 
-from __future__ import annotations
-
 import io
 import tarfile
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Check other projects' real manifests and rendered charts as extraObjects."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

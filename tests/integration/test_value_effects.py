@@ -1,7 +1,5 @@
 """Few runs of the real Helm find the values without effect among many."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable
 from pathlib import Path

@@ -3,8 +3,6 @@
 There is no kubelet. The node's program and an application's command run on this host.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Copy and restore volumes with restic in its sandbox, through the gateway and the real content service."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import shutil

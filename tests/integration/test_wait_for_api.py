@@ -1,7 +1,5 @@
 """Test the program with which services wait for the API server: when it ends, and how often it asks."""
 
-from __future__ import annotations
-
 import errno
 import random
 import ssl

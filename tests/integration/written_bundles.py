@@ -1,7 +1,5 @@
 """Write update bundles with small layers, and read them as the machines do."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

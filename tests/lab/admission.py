@@ -1,7 +1,5 @@
 """Steps that replace a worker from an expired ISO."""
 
-from __future__ import annotations
-
 import shutil
 from datetime import date, timedelta
 from pathlib import Path

@@ -4,8 +4,6 @@ The images are built here, from the applications' sources or from Debian's packa
 Each function writes NAME.yaml and NAME.tar files into a folder.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A PostgreSQL server with pgbench's accounts, which supplies its own copy with pg_basebackup."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Run kube-bench, which checks a machine against the CIS Kubernetes Benchmark. It is built once from its Go module."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

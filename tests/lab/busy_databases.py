@@ -3,8 +3,6 @@
 The rows have padding, one or a few to a page. So the files are large and change everywhere, but are quick to create.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tests.lab import checks

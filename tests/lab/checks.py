@@ -1,7 +1,5 @@
 """Checks for a running cluster: nodes are Ready, Services answer, volumes keep their data, no image was pulled."""
 
-from __future__ import annotations
-
 import json
 import time
 from dataclasses import dataclass, field

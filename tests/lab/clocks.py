@@ -1,7 +1,5 @@
 """Check that tokens stay valid when the clock of one control plane is shifted."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ Builds would take hours there, so this host puts the built project and its Pytho
 That includes Python itself, which must have a directory of its own, because Debian 13 has an older one.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Build stand-ins for the images of Kubernetes' conformance tests, which upstream defines in test/images."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Skip the lab's tests if this host cannot run machines, and keep the machines' logs if a test fails."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 import pytest

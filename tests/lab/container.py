@@ -1,7 +1,5 @@
 """The containers of `doit lab`, with the instruments that tests need."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -4,8 +4,6 @@ As a program, it takes the server's URL. It prints a line for each write: its nu
 answer in seconds since 1970, and "ok" or the error.
 """
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import sys

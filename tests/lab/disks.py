@@ -1,7 +1,5 @@
 """Create disk images with Debian (GPT, one ext4 partition) without mounting them."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

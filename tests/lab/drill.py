@@ -1,7 +1,5 @@
 """A lab of `doit lab`, which a test drives only with the commands that an operator has."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress

@@ -3,8 +3,6 @@
 Sources: hack/lib/golang.sh and build/build-image of Kubernetes 1.37, and Makefile and Makefile.linux of containerd 2.3.
 """
 
-from __future__ import annotations
-
 import hashlib
 import tempfile
 from dataclasses import dataclass

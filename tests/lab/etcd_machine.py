@@ -1,7 +1,5 @@
 """Use the etcd member of a single emulated machine."""
 
-from __future__ import annotations
-
 from nodebake.protocol import paths
 from tests.lab.server import FAILURES, Server
 

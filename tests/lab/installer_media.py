@@ -1,7 +1,5 @@
 """ISOs with the real installer and a fake payload, and fixtures for an emulated server that starts them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path

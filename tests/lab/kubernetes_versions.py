@@ -1,7 +1,5 @@
 """Bake a cluster with another version of Kubernetes."""
 
-from __future__ import annotations
-
 import yaml
 
 from nodebake.builder.sources.binaries import PINS

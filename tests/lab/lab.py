@@ -1,7 +1,5 @@
 """A test's lab: containers or virtual machines of one built cluster, which the test powers on and off."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil
@@ -11,7 +9,6 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType
-from typing import TypeVar
 
 from nodebake.builder.lab.container import mount_image
 from nodebake.builder.lab.host import LAB, Argument, wait
@@ -25,7 +22,6 @@ from tests.lab.network import Switch
 from tests.lab.packet_filter import Stray
 
 FAILED = LAB / "failed"
-_Value = TypeVar("_Value")
 running: list[Lab] = []  # all labs of this process
 
 
@@ -92,7 +88,7 @@ class Lab:
         del self.machines[name]  # only now: if delete_disk() refuses, the lab keeps the machine
         return self.machine(name)
 
-    def wait(self, condition: Callable[[], _Value], seconds: float, expected: str) -> _Value:
+    def wait[Value](self, condition: Callable[[], Value], seconds: float, expected: str) -> Value:
         """Call wait() of host.py with the timeouts of this lab's machines."""
         return wait(condition, seconds * self._kind.timeout_factor, expected, self._kind.poll_interval)
 

@@ -1,7 +1,5 @@
 """Write to a cluster from outside of its machines, and check at any time that no acknowledged write is lost."""
 
-from __future__ import annotations
-
 import base64
 import sys
 import time

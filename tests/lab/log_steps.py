@@ -1,7 +1,5 @@
 """Steps in which a control plane sends its logs to a real rsyslog on the lab's switch."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

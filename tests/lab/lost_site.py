@@ -1,7 +1,5 @@
 """A site with a database that loses all its disks, and is restored from its first ISOs and its backup target."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Callable, Iterator, Sequence

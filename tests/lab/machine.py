@@ -3,14 +3,12 @@
 A machine has a power switch, drives and a network cable. The lab can run programs on it.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from pathlib import Path
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 from nodebake.builder.lab import host
 from nodebake.builder.lab.host import Argument, LabError, wait
@@ -18,8 +16,6 @@ from nodebake.builder.lab.namespaces import Namespaces
 from nodebake.builder.model.cluster import Node
 from nodebake.builder.util.errors import BakeError
 from tests.lab.network import Switch
-
-_Value = TypeVar("_Value")
 
 
 class WentOff(BakeError):
@@ -161,7 +157,7 @@ class Machine(ABC):
     def _command(self, command: tuple[Argument, ...]) -> list[Argument]:
         """Return the command line that the host runs to run this command on the machine."""
 
-    def wait(self, condition: Callable[[], _Value], seconds: float, expected: str) -> _Value:
+    def wait[Value](self, condition: Callable[[], Value], seconds: float, expected: str) -> Value:
         """Call wait() of host.py with this machine's timeouts.
 
         Raises:
@@ -169,7 +165,7 @@ class Machine(ABC):
             LabError: The timeout has passed.
         """
 
-        def checked_condition() -> _Value:
+        def checked_condition() -> Value:
             if not self.is_on:
                 console = self.console[-2000:]
                 raise WentOff(

@@ -1,7 +1,5 @@
 """The lab's switch, with ports for virtual machines and counters for packets that leave the cluster."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address, summarize_address_range
 
 from nodebake.builder.lab import network

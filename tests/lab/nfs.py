@@ -1,7 +1,5 @@
 """An NFS server on the lab's network: Debian's NFS-Ganesha, which keeps its files in memory."""
 
-from __future__ import annotations
-
 from nodebake.builder.lab.host import Argument, wait
 from tests.lab import rootfs
 from tests.lab.lab import Lab

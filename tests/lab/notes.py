@@ -1,7 +1,5 @@
 """The images of the chart `notes`, and access to its database. The release must be in the namespace `default`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.lab import applications

@@ -1,7 +1,5 @@
 """NVIDIA's real device plugin and nvidia-ctk, and a stand-in for the driver, whose devices are /dev/zero."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Run OpenSCAP, which checks a machine against the CIS benchmark for Debian 13."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Mapping

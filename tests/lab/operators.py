@@ -1,7 +1,5 @@
 """An operator who follows the manual in the lab, and types only what it says."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """A network namespace that replaces the host's, so that the tested lab does not change the real host's routes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -4,8 +4,6 @@ The rules see every packet that a machine sends. Dynamic sets in the kernel coun
 and port, so no packet is missed and the traffic is not slowed down.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Helpers for tests of NetworkPolicies. Probes run in the network namespaces of pods, which is faster than kubectl."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Check NetworkPolicies on a virtual machine. Containers lack nft_queue."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from nodebake.builder.model.resources import resource

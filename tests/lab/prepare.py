@@ -3,8 +3,6 @@
 As root: python -m tests.lab.prepare [NAME...]
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from collections.abc import Callable

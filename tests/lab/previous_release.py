@@ -1,7 +1,5 @@
 """Run an earlier release of Nodebake, to compare it with the working tree or to take over its site."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tempfile

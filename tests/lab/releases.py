@@ -1,7 +1,5 @@
 """Put the charts of tests/lab/charts into a cluster file, and ask their web servers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ A machine's root is a minimal Debian with cloud-init, as an operator would insta
 artifact must bring, such as HAProxy, conntrack and nftables.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

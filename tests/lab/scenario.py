@@ -1,7 +1,5 @@
 """Helpers for tests of whole clusters: bake a cluster, switch it on, create load, report measurements."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os
@@ -15,7 +13,7 @@ from datetime import UTC, datetime
 from itertools import pairwise
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import yaml
@@ -43,7 +41,6 @@ MESSAGES = (
     "checking programs",
     *STEPS.values(),
 )
-_Subject = TypeVar("_Subject")
 
 
 class Debian13(Container):
@@ -156,7 +153,7 @@ def report(measurement: str) -> None:
     checks.measurements.append(f"{name}: {measurement}")
 
 
-def run_steps(subject: _Subject, *steps: Callable[[_Subject], None]) -> None:
+def run_steps[Subject](subject: Subject, *steps: Callable[[Subject], None]) -> None:
     """Call the steps of a test in order, and report the seconds of each step."""
     for step in steps:
         started = time.monotonic()

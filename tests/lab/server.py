@@ -1,7 +1,5 @@
 """A lab machine that is a new server: UEFI firmware, empty disks, a screen, a keyboard and a serial port."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

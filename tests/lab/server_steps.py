@@ -1,7 +1,5 @@
 """Steps of the tests with clusters/servers.yaml. The worker is a Server; the control plane may be a container."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """Three sites of one machine each, which share a base file."""
 
-from __future__ import annotations
-
 from tests.conftest import Project
 from tests.lab.virtual import access
 

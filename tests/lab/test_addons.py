@@ -3,8 +3,6 @@
 Network policies and metrics need a kernel of their own: see test_machines.py.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """Bake the unchanged manifests of real applications into a default cluster, and use the applications."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

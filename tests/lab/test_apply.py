@@ -3,8 +3,6 @@
 Most defects hit the etcd machine, because its artifact is the quickest to apply.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Test an arm64 worker, from its disk image to a node that runs pods."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of `doit lab` from an operator's view."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os
@@ -103,7 +101,7 @@ class Trial:
         for path in Path("/proc").glob("[0-9]*/cmdline"):
             try:
                 line = path.read_bytes().replace(b"\0", b" ").decode(errors="replace")
-            except (FileNotFoundError, ProcessLookupError):
+            except FileNotFoundError, ProcessLookupError:
                 continue
             if "nodebake.builder.lab.background" in line and str(self.folder.parent) in line:
                 lines.append(line)

@@ -1,7 +1,5 @@
 """Boot a virtual machine with a bond, two VLANs and a disk for data, and change its network with updates."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Install a control plane on a bridge with DHCP, and change its network with the real netplan and systemd-networkd."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 from subprocess import CompletedProcess

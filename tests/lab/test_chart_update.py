@@ -1,7 +1,5 @@
 """Update one machine and its Helm release, and roll both back. `.ci/run` runs this test for each change."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Without a time server, the control planes follow the one of them with the smallest address that is on."""
 
-from __future__ import annotations
-
 import pytest
 
 from nodebake.agent.status.first_boot import STEPS

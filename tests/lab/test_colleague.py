@@ -1,7 +1,5 @@
 """Read-only access to a cluster with one machine, from the grant to a restore of etcd."""
 
-from __future__ import annotations
-
 import json
 
 from nodebake.protocol import paths

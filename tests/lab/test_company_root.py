@@ -1,7 +1,5 @@
 """Follow the how-to for a company's root on a running cluster, and then rotate the CAs without new endorsements."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tests.conftest import Project

@@ -1,7 +1,5 @@
 """Run the tutorial's lab on an ordinary computer, whose swap, control groups and AppArmor this host may lack."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

@@ -1,7 +1,5 @@
 """Run Kubernetes' conformance tests on containers. recipes/docs/limits.md has the results."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

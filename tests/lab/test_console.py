@@ -1,7 +1,5 @@
 """What an operator sees at a machine's console: a legacy BIOS, a second serial port, no network, and a first try."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

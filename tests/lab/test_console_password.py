@@ -1,7 +1,5 @@
 """Root's generated password, typed at the console of a container."""
 
-from __future__ import annotations
-
 import os
 import re
 

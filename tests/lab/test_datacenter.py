@@ -3,8 +3,6 @@
 The control plane is a container on an untagged port. The lab's switch speaks no LACP, so the bond uses one card.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

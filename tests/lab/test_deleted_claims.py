@@ -1,7 +1,5 @@
 """The data of deleted claims comes back without a backup target, with the real provisioner."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """Test a machine that has only its disk image: firmware, boot loader, kernel, cloud-init and first boot."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

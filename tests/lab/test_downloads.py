@@ -1,7 +1,5 @@
 """Boot a machine whose components were downloaded, with a kubelet and a containerd that are linked like upstream's."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path, PurePosixPath
 

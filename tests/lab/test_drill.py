@@ -1,7 +1,5 @@
 """`doit lab` lets an operator replace a disk and add a machine. test_year.py loses all disks."""
 
-from __future__ import annotations
-
 from nodebake.builder.commands.result import ExitCode
 from nodebake.builder.lab import host
 from nodebake.builder.lab.host import wait

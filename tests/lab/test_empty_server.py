@@ -1,7 +1,5 @@
 """Install one emulated server beside a control plane in a container."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import server_steps as steps

@@ -1,7 +1,5 @@
 """Install a whole cluster on emulated servers with Secure Boot, and update its operating system."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import server_steps as steps

@@ -1,7 +1,5 @@
 """Install encrypted disks from an ISO with a passphrase. Replace the boot disk, the TPM, and etcd's disk."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Retire a server with an encrypted boot mirror, an encrypted data disk, and a disk that is not Nodebake's."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

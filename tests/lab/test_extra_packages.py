@@ -1,7 +1,5 @@
 """Start one machine with packages that server operators commonly add, after following the build's warnings."""
 
-from __future__ import annotations
-
 import json
 import lzma
 import re

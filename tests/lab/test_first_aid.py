@@ -1,7 +1,5 @@
 """Cause the faults that operators meet first, and follow the manual's pages for them."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from functools import partial

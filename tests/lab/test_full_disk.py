@@ -1,7 +1,5 @@
 """Fill the boot disk of an etcd machine as root, with all capabilities."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab.etcd_machine import REFUSALS, etcdctl

@@ -1,7 +1,5 @@
 """Update a control plane with a model, and then install a GPU worker with its own Linux from its older thin seed."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """sshd and the CIS benchmark, on an installed machine with the operating system image."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from tests.lab import openscap

@@ -1,7 +1,5 @@
 """Test a cluster with external etcd, which loses its majority."""
 
-from __future__ import annotations
-
 from datetime import date, timedelta
 from functools import partial
 

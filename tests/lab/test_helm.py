@@ -1,7 +1,5 @@
 """Install, upgrade, roll back and uninstall upstream's Helm charts."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 No machine is booted.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """GRUB and the initrd on emulated servers. Each test ends in the initrd, so the disks have no root file system."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Mapping

@@ -1,10 +1,9 @@
 """The installer on emulated servers. The payload is fake, so each test ends when the installed system starts."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil
+import sys
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -105,7 +104,7 @@ def test_wrong_guesses_are_corrected_at_the_console(bake: Baker, tmp_path: Path)
         before = [disk.last_write() for disk in machine.disks]
         (time_server,) = lab.cluster.ntp
         lab.namespaces.run(["ip", "address", "add", f"{time_server}/24", "dev", "lab"])
-        lab.namespaces.start(["python3", Path(__file__).with_name("timeserver.py"), time_server])
+        lab.namespaces.start([sys.executable, Path(__file__).with_name("timeserver.py"), time_server])
         failures = (*WRITING, "cannot continue", "cannot query", "cannot list")
 
         def look(text: str, name: str) -> str:

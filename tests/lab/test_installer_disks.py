@@ -1,7 +1,5 @@
 """The installer's view of real block devices, with the programs of the operating system image."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Check IPv6 policies and the kubectl plug-in on a virtual worker, whose kernel has nft_queue and AppArmor."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

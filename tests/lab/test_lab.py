@@ -1,7 +1,5 @@
 """Tests of the lab itself. The machines' seeds have an invalid artifact, which first boot refuses."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal
@@ -353,7 +351,7 @@ def has_ended(pid: int) -> bool:
     """Return whether a process has ended. It may still be a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
 
 

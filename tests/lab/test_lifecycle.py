@@ -1,7 +1,5 @@
 """One cluster's whole life, under a write load. The previous release installs it, and the working tree updates it."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The settings of the operating system, on a running machine."""
 
-from __future__ import annotations
-
 from tests.lab.checks import get
 from tests.lab.scenario import Baker, install, switched_on, wait_healthy
 from tests.lab.updates import WHOLE, build, carry

@@ -3,8 +3,6 @@
 All tests share one cluster, and leave it as it is.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import subprocess

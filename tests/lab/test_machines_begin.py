@@ -1,7 +1,6 @@
 """Tests of first boot on a virtual machine with a wrong clock, swap, and its seed on a disk."""
 
-from __future__ import annotations
-
+import sys
 import time
 from pathlib import Path
 
@@ -35,7 +34,7 @@ def test_the_clock_is_set_and_swap_is_turned_off(bake: Baker) -> None:
         machine.run("fallocate -l 64M /swap && chmod 600 /swap && mkswap -q /swap && swapon /swap")
         machine.run("echo '/swap none swap sw 0 0' >>/etc/fstab && sync")
         assert "/swap" in machine.read("/proc/swaps")
-        lab.namespaces.start(["python3", Path(__file__).with_name("timeserver.py"), time_server])
+        lab.namespaces.start([sys.executable, Path(__file__).with_name("timeserver.py"), time_server])
         machine.wait(lambda: abs(float(machine.run("date +%s").stdout) - time.time()) < 5, 120, "the clock is right")
         machine.wait(lambda: STEPS["units"] in machine.console, BOOT, "first boot has changed the machine")
         assert "/swap" not in machine.read("/proc/swaps")

@@ -1,7 +1,5 @@
 """Two boot disks as RAID 1, and disks that had md or LVM before. The payload is fake, so the machines have no agent."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

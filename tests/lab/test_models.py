@@ -1,7 +1,5 @@
 """Ship directories as image volumes, change one file of each, and roll back."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Move a cluster to another network, as maintain.md says, with the real netplan and systemd-networkd."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

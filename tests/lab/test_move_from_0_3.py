@@ -3,8 +3,6 @@
 The machines run 0.3.0's own system image throughout, because a container cannot update its operating system.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

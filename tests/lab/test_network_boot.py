@@ -1,7 +1,5 @@
 """Install an empty server over the network: the firmware's PXE, Debian's iPXE, and boot.iso from nginx."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Data leaves the cluster by itself, and one command brings the site back after the loss of all disks."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from functools import partial

@@ -3,8 +3,6 @@
 The control plane is a container.
 """
 
-from __future__ import annotations
-
 import shutil
 from datetime import date, timedelta
 from pathlib import Path

@@ -3,8 +3,6 @@
 A boot takes minutes, so the tests share one installation. Each can also run alone.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

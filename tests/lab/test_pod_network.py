@@ -1,7 +1,5 @@
 """Run a cluster with another project's pod network, and without Nodebake's kube-proxy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from nodebake.builder.lab.host import LabError

@@ -4,8 +4,6 @@ One machine is switched on several times, each time with different memory or ker
 causes and repairs further defects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -3,8 +3,6 @@
 The test creates the pod itself, in place of the Prometheus Operator.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Helm runs in a pod from a signed image, and reads a baked chart through the registry's Service."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import ExitStack
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Install one machine with Debian's real-time kernel."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

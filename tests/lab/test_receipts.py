@@ -3,8 +3,6 @@
 The sites are one machine each, and run at the same time.
 """
 
-from __future__ import annotations
-
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

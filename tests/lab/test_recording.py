@@ -1,7 +1,5 @@
 """Run the commands of the README's animation, and write their transcript for tests/tools/recording.py."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

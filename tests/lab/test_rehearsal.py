@@ -1,7 +1,5 @@
 """Run `doit rehearse` for a site with 5,000 bonded machines, a real operator, a database, and ordinary mistakes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Test that a worker which is removed while it runs loses its access, and returns with its data."""
 
-from __future__ import annotations
-
 import yaml
 
 from nodebake.agent.controller.node_labels import REMOVED_TAINT

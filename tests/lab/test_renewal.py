@@ -1,7 +1,5 @@
 """Renew the certificates of a machine that has nine days left, roll the update back, and repair expired ones."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Repair an updated cluster with the media at its site: old ISOs, an update bundle and a backup."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Replace all keys and certificates of a running cluster with one bundle, and use an ISO from before."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """Follow the pages of the manual on small clusters. Several pages share one update, which takes a minute."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Iterator

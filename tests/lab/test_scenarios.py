@@ -1,7 +1,5 @@
 """Tests of the first boot of small clusters of containers, and of the cluster that results."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Upstream's settings on a running machine."""
 
-from __future__ import annotations
-
 import json
 
 from tests.lab.scenario import BOOT, Baker, install, switched_on, wait_healthy

@@ -1,7 +1,5 @@
 """Run a machine with what sites commonly bring: their own units and DNS server, Multus, and iptables rules."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Build three sites from one base file, and update two of them from one directory. One site runs at a time."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

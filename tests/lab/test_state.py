@@ -1,7 +1,5 @@
 """Update and roll back applications that have keys, databases and corrections, using `kubectl nodebake`."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterator, Mapping

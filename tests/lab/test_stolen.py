@@ -1,7 +1,5 @@
 """Test what an attacker can do with a copy of a worker's ISO and access to the machines' network, and for how long."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """Undo updates with the media on site. Machines, objects and a Helm release follow only confirmed plans."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Test that a machine with the cluster's public key runs nothing from installation media that others have signed."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 The test prints the seconds of a rollback with and without data. The claim has more than 2 GB.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Update clusters from one bundle, while things go wrong. test_lifecycle.py has the ordinary and the failing update."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import time

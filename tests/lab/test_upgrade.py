@@ -1,7 +1,5 @@
 """Boot the supported minor versions of Kubernetes, and update a cluster to the next minor version."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

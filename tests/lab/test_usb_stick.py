@@ -1,7 +1,5 @@
 """Start an ISO by its partition table, which matters only on a USB stick."""
 
-from __future__ import annotations
-
 import pytest
 
 from nodebake.builder.formats.iso import BLOCK

@@ -1,7 +1,5 @@
 """Busy databases on a worker are copied to backup disks that are unplugged and rotated."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Claims are restored, and pods wait for volumes whose data is gone."""
 
-from __future__ import annotations
-
 import re
 
 from nodebake.protocol import paths

@@ -1,7 +1,5 @@
 """Operate a cluster with `kubectl nodebake`. Its only machine also has the only API server."""
 
-from __future__ import annotations
-
 import json
 import os
 from concurrent.futures import ThreadPoolExecutor

@@ -4,7 +4,6 @@ The database has no annotation. A client writes to it all the time, and each ste
 """
 
 # ruff: noqa: S608 - the statements have no outside input
-from __future__ import annotations
 
 import json
 import re

@@ -1,7 +1,5 @@
 """An NTP server with this host's time. Its only argument is the address to listen on."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import sys

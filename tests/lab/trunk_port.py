@@ -4,8 +4,6 @@ The build host's kernel need not support VLANs. A frame of the machine passes on
 (IEEE 802.1Q), and the switch gets it without the tag. QEMU sends to UDP_PORT on loopback, and listens on the next port.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

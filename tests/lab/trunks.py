@@ -1,7 +1,5 @@
 """A lab of one control plane and one virtual worker, whose ports of the switch accept only tagged frames."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from datetime import UTC, datetime

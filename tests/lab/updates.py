@@ -1,7 +1,5 @@
 """Helpers for tests of `nodebake update` and `nodebake apply`."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ The lab runs programs as an operator does: over SSH as the cluster file's admini
 This needs a working network. If the machine has none, only its console can be read.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

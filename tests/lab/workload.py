@@ -1,7 +1,5 @@
 """The test workload for a cluster: an image, pods, a Service and a volume claim."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

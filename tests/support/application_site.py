@@ -4,8 +4,6 @@ A thread stands for the scheduler, the provisioner and the kubelet. As on a mach
 directories exist, and its application fills an empty volume with a blank database.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

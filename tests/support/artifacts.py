@@ -3,8 +3,6 @@
 The layers of such an artifact are not real images. Tests that mount a layer build the sample cluster.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The payload's age, rclone and restic, on a folder that stands for a control plane's disk."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Open a page in Debian's chromium, and measure it there."""
 
-from __future__ import annotations
-
 import html
 import json
 import re

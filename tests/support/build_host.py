@@ -1,7 +1,5 @@
 """Run the first step of a build in a temporary folder."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Tests damage and forge cached files, so they never use the cache of real builds.
 sudo may keep HOME.
 """
 
-from __future__ import annotations
-
 import os
 
 from nodebake.builder.site.shared_cache import default_cache

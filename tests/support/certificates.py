@@ -1,7 +1,5 @@
 """Write certificates for test servers, read the certificates of machines, and try them in TLS handshakes."""
 
-from __future__ import annotations
-
 import base64
 import ipaddress
 import ssl

@@ -1,7 +1,5 @@
 """Templates and helpers for the tests that run the controller with the real Helm and API server."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import time

@@ -1,7 +1,5 @@
 """Check small charts and objects with the real API server and Helm."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

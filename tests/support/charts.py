@@ -1,7 +1,5 @@
 """Write small Helm charts, and images in a folder that `doit mirror=` can use."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """The claims of a plans.Site, with their nodes and their backup target in memory."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import nullcontext

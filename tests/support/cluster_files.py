@@ -1,7 +1,5 @@
 """Write and edit cluster files, and collect their validation errors."""
 
-from __future__ import annotations
-
 import json
 import re
 from datetime import UTC, datetime

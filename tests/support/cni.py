@@ -1,7 +1,5 @@
 """Call the main CNI plug-in of a dual-stack node, as containerd does."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 It does not use argparse's own help, whose text depends on the version of Python and on the terminal's width.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """A company network on loopback: a CA, Debian's docker-registry in two roles, and tinyproxy with a login."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

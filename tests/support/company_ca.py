@@ -1,7 +1,5 @@
 """A company's certificates for the API's public name: a root, an intermediate CA and a wildcard certificate."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Run the content services of a cluster's control planes on loopback addresses."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A control plane with the real coordinator and ConfigMap code, and a fake API server."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A control plane that copies claims with the payload's programs and a real API server. There is no kubelet."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

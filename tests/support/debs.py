@@ -1,7 +1,5 @@
 """Build .deb files as a vendor does."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

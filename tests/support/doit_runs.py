@@ -1,7 +1,5 @@
 """Run doit for one cluster in a copy of the project, and find out what it has built."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

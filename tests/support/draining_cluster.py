@@ -1,7 +1,5 @@
 """The real coordinator and API server, with two workers that have no kubelet."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """Act as a company's CA with OpenSSL, using the commands of the how-to."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Create Python environments."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -6,8 +6,6 @@ answers that may be outdated when it acts. A broken invariant raises AssertionEr
 The model assumes that etcd notices a member which has forgotten writes. Real etcd only does so while its leader lives.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Generate the manual's table of first-boot exit codes."""
 
-from __future__ import annotations
-
 from nodebake.protocol.exit_codes import FIRST_BOOT_REASONS
 
 

@@ -1,7 +1,5 @@
 """A worker with the real follower and a fake installer, and an update for that worker."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The history of two clones. One has replaced a stolen admin.conf, and the other has forgotten `git pull`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from nodebake.protocol import facts

@@ -1,7 +1,5 @@
 """Run the real Git in a site."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

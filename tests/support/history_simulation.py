@@ -4,8 +4,6 @@ The clones have real secret stores and histories. The cluster is a model around 
 expectations come from separate bookkeeping: which builds a clone had seen, and what the operator has confirmed.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

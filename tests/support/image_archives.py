@@ -1,7 +1,5 @@
 """Write small image archives in the formats of Docker and OCI."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -1,7 +1,5 @@
 """Run the build step that obtains images, without building Nodebake's own images."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

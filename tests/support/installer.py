@@ -1,7 +1,5 @@
 """Seeds for tests of the installer. Their payload is fake, because the installer only verifies and copies it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta

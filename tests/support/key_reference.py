@@ -1,7 +1,5 @@
 """Generate the reference of the cluster file's keys from its JSON Schema."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

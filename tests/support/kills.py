@@ -1,7 +1,5 @@
 """Copies of a directory as a killed process leaves it behind."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Absolute paths in files and command lines are changed to paths below the folder.
 another address of 127.0.0.0/8, to avoid port conflicts with other tests and other programs on the host.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

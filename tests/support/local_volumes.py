@@ -1,7 +1,5 @@
 """Volumes on real file systems, and processes that write to them as containers do. Needs root."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Debian's rsyslog as a site's log collector, with the configuration from the manual."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """A machine below a temporary folder, on which the agent installs small artifacts. Programs of the host never run."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

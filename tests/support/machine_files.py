@@ -1,7 +1,5 @@
 """Give machines files of the operator, and check these files."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

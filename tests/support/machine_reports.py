@@ -1,7 +1,5 @@
 """Report to the content service as a machine does."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 from nodebake.protocol.rollout import MachineReport

@@ -1,7 +1,5 @@
 """Signed manifests and archives with small parts."""
 
-from __future__ import annotations
-
 import base64
 import io
 import tempfile

@@ -1,7 +1,5 @@
 """Write a base file, and a directory of sites that name it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 BASE = """\

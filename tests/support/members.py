@@ -1,7 +1,5 @@
 """Run real etcd members with the agent's programs, each in a folder of its own."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Generate the reference of the agent's metrics from their help texts, and that of the alerts from their rules."""
 
-from __future__ import annotations
-
 import re
 
 from nodebake.agent.metrics.gauges import Gauge

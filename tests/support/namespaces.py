@@ -4,8 +4,6 @@ Each machine is a process that runs this module. The process calls the functions
 All machines share a user namespace, so the tests need no root.
 """
 
-from __future__ import annotations
-
 import json
 import pickle
 import socket
@@ -16,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from ipaddress import IPv4Address
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 from nodebake.agent.etcd import client as etcd
@@ -28,7 +26,6 @@ from nodebake.agent.status import collect, endpoints, health
 from nodebake.agent.status.network import checks, probes, settings, topology
 from nodebake.protocol import paths
 
-_T = TypeVar("_T")
 _ROOT = Path(__file__).parents[2]
 CONTROL_PLANE_UNITS = ("kubelet.service", "kube-apiserver.service", "etcd.service")
 API_SERVICE = "10.96.0.1"  # leads to the pod's own machine
@@ -47,12 +44,12 @@ class Namespace:
         stack.enter_context(self._process)
         self.pid: int = self._process.pid
 
-    def call(self, function: Callable[..., _T], *arguments: Any) -> _T:
+    def call[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function of an importable module in the namespace."""
         assert self._process.stdin and self._process.stdout
         pickle.dump((function, arguments), self._process.stdin)
         self._process.stdin.flush()
-        result: _T = pickle.load(self._process.stdout)  # noqa: S301
+        result: T = pickle.load(self._process.stdout)  # noqa: S301
         return result
 
     def run(self, script: str) -> None:

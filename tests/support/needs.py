@@ -6,8 +6,6 @@ A missing program is recognized by itself if the test starts it directly. If ano
 name it with `@pytest.mark.needs("sfdisk")`, and a fixture with require().
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The keys, files and tokens of the issuer in oidc_issuer.py."""
 
-from __future__ import annotations
-
 import base64
 import json
 import time

@@ -3,8 +3,6 @@
 etcd, kube-apiserver, kube-controller-manager and Nodebake's controller run with their systemd units' command lines.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os
@@ -470,7 +468,7 @@ def eventually(check: Callable[[], bool], expected: str, seconds: float = 120) -
 def is_ready(api: Api) -> bool:
     try:
         api.ready()
-    except (ApiError, OSError):
+    except ApiError, OSError:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """Run the operator's commands and the coordinator on one control plane, with etcd and the content store in memory."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable

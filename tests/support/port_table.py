@@ -1,7 +1,5 @@
 """Generate the manual's table of ports from the firewall rules of the build report."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from ipaddress import IPv4Address
 

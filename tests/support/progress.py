@@ -1,7 +1,5 @@
 """Record the warnings of a build."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Get the real Prometheus, and render kube-prometheus-stack with the documented values."""
 
-from __future__ import annotations
-
 import base64
 import subprocess
 from pathlib import Path

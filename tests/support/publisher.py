@@ -1,7 +1,5 @@
 """Publish and sign charts and images with the real Helm, skopeo and cosign, in Debian's docker-registry."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

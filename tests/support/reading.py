@@ -4,8 +4,6 @@ The result is a tree of dict, list, tuple and str. Text without a known format b
 two trees shows every additional key, line, directive or word.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """Write the receipts that sites send back, and forged ones."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path

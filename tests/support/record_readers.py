@@ -4,8 +4,6 @@ This file also runs as a program with the source of the previous release, so it 
 program reads the machines in the folders that it gets as arguments, and prints the results as JSON.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """Find all readers of records, and generate values for their types, in which every field has a random value."""
 
-from __future__ import annotations
-
 import importlib
 import random
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 The values come from the records' types, so a new field or a new member of an enum is written too.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, replace

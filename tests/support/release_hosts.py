@@ -5,8 +5,6 @@ project's release page, release script or Dockerfile. The redirects and tokens f
 request-handling.md of registry.k8s.io, and the token authentication of the distribution project.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Plan, confirm and carry out removals on a real API server, without machines."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Render the files of a machine as texts."""
 
-from __future__ import annotations
-
 from nodebake.builder.model.cluster import Cluster, Node
 from tests.support.layout import node_files, payload
 

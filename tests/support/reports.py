@@ -1,7 +1,5 @@
 """Write reports without components, and read reports."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from xml.etree import ElementTree

@@ -1,7 +1,5 @@
 """Read the sections and steps of the manual, so that tests run them exactly as documented."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

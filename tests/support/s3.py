@@ -1,7 +1,5 @@
 """A real S3 server: SeaweedFS, with one bucket, and one key that can neither create nor delete buckets."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

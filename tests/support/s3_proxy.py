@@ -3,8 +3,6 @@
 Arguments: the server's URL, its CA, a port on loopback, and a file. Uploads are damaged while that file exists.
 """
 
-from __future__ import annotations
-
 import http.client
 import re
 import ssl

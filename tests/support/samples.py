@@ -1,7 +1,5 @@
 """Small sample clusters as Python objects, for tests that need no cluster file."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import timedelta
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network

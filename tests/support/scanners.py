@@ -1,7 +1,5 @@
 """Run Trivy and Grype without a network, on databases of planted advisories."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

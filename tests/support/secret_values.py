@@ -1,7 +1,5 @@
 """List the secrets of a store, and the encodings in which an artifact could contain them."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterator
 from functools import cache

@@ -1,7 +1,5 @@
 """Choose the seeds of simulations. Each run has new ones, because a history that has passed finds nothing new."""
 
-from __future__ import annotations
-
 import os
 import secrets
 

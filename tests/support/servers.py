@@ -1,7 +1,5 @@
 """HTTP servers on 127.0.0.1 whose answers, including faulty ones, the tests define."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import select

@@ -1,7 +1,5 @@
 """Change the software of a built cluster, and read its artifacts as the agent does for its plan."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A build host and release archives for tests that obtain components."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import tarfile

@@ -6,8 +6,6 @@
 file that is opened for writing. Files that doit removes or replaces by a rename remain as hard links in `FOLDER/kept`.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import sys

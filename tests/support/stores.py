@@ -1,7 +1,5 @@
 """Read the encrypted secret store of a built site."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from nodebake.builder.credentials import site_key

@@ -1,7 +1,5 @@
 """Generate tables of the manual from the code."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from nodebake.builder.checks.secret_placement import TABLE, Kind

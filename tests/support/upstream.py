@@ -1,7 +1,5 @@
 """Find other projects' charts and manifests, and build their Go programs for tests."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

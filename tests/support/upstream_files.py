@@ -3,8 +3,6 @@
 The files have their projects' licences, so they are not in Git. Existing files are kept.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Generate the manual's tables of default and supported versions from the code."""
 
-from __future__ import annotations
-
 from nodebake.builder.checks import advisories
 from nodebake.builder.model.kubernetes import SUPPORTED
 from nodebake.builder.sources.components import Component, load_components

@@ -4,13 +4,13 @@ There is no kubelet and no systemd. All nodes share the control plane's director
 at system.path("/srv/a"). A backup command runs on this host.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO
+
+lazy import pytest
 
 from nodebake.agent.cli.main import main
 from nodebake.agent.host.system import System
@@ -19,9 +19,6 @@ from nodebake.agent.volumes.program import Program
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
-
-if TYPE_CHECKING:
-    import pytest
 
 _ROOT = Path(__file__).parents[2]
 

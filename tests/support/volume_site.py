@@ -1,7 +1,5 @@
 """A control plane with a backup target and a content service, which copies claims without an API server."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Generate the reference of the build's warnings from their table."""
 
-from __future__ import annotations
-
 from nodebake.builder.util.warning_kinds import Group, Kind
 
 NOTES = {

@@ -1,7 +1,5 @@
 """Definitions of the kind Widget, with different fields and versions."""
 
-from __future__ import annotations
-
 from nodebake.builder.model.resources import resource
 from nodebake.protocol.types import Json
 

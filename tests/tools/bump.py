@@ -1,7 +1,5 @@
 """Change the version of a component, with its digests, Go modules and pins."""
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Fill the cache of the tests, and write the lock file with which they find its components and packages."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Print the digests that components.yaml lacks, as upstream's release hosts publish them."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Usage: cp build/recording.json .github/ && python -m tests.tools.recording
 """
 
-from __future__ import annotations
-
 import json
 import re
 import textwrap

@@ -1,7 +1,5 @@
 """Give components the versions of Kubernetes' Go libraries, so that a build compiles each library once."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """The kubectl plug-in imports nothing of Nodebake, so these tests keep it in agreement with the agent."""
 
-from __future__ import annotations
-
 import inspect
 import itertools
 import json

@@ -1,7 +1,5 @@
 """The plug-in leaves a receipt on the media. Both of its halves run, and a script stands for the agent."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

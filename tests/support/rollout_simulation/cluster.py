@@ -1,7 +1,5 @@
 """The state that all actors share, and the simulation's own record of what the operators have confirmed."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace

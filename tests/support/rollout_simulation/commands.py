@@ -1,7 +1,5 @@
 """The operators' commands. Like the real commands, they raise AgentError if the cluster refuses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

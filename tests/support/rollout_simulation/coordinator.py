@@ -1,7 +1,5 @@
 """The leading control plane: its coordinator, and the controller that deploys objects."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from nodebake.agent.content.index import FINISHED

@@ -1,7 +1,5 @@
 """Show that the media on site lead from any state to the target, if the operator follows the messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The agent of one machine: catch up, follow the rollout, and carry out activations."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from nodebake.agent.content.index import FINISHED, PREVIOUS

@@ -1,7 +1,5 @@
 """Let time pass, and disturb the cluster with faults, an attacker, and commands at any moment."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

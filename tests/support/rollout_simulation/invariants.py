@@ -1,7 +1,5 @@
 """What must hold at each step. The functions compare the agent's decisions with the ledger and with the disks."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from nodebake.agent.update.coordinator import scheduler

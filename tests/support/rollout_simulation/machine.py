@@ -1,7 +1,5 @@
 """One machine: its disk, its faults, and the memory of its agent."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace

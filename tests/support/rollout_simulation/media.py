@@ -1,7 +1,5 @@
 """The builds whose bundles and ISOs are on site."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

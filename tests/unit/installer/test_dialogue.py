@@ -1,7 +1,5 @@
 """Step 1 of the installer at a real terminal. Only the hardware, the ISO and the writing are replaced."""
 
-from __future__ import annotations
-
 import os
 import select
 import time

@@ -1,7 +1,5 @@
 """Recognize a blank GPT that the real fdisk has written. tests/lab/test_installer_disks.py uses block devices."""
 
-from __future__ import annotations
-
 import subprocess
 from collections import defaultdict
 from pathlib import Path

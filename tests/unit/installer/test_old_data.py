@@ -1,7 +1,5 @@
 """Overwrite old data before an encrypted installation, on loop devices with the real blkdiscard."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack

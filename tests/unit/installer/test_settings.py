@@ -1,7 +1,5 @@
 """The keys installDisk and kernelArgs, from the cluster file to the installer."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The rules of protocol/typed_json.py hold for each record of the product. The values come from fixed seeds."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Decide how a claim is copied."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

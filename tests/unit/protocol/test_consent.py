@@ -1,7 +1,5 @@
 """Only a confirmed update removes anything, and only what its plan has named."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from nodebake.agent.update.coordinator import transitions

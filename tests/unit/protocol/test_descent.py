@@ -1,7 +1,5 @@
 """Test which generations the cluster and its machines take."""
 
-from __future__ import annotations
-
 import pytest
 
 from nodebake.protocol.descent import Head, artifact_refusal, bundle_refusal, combine, describe, refusal

@@ -1,7 +1,5 @@
 """The description of changed packages and settings."""
 
-from __future__ import annotations
-
 from nodebake.builder.sources.debian import versions
 from nodebake.protocol.facts import REQUESTED, Facts, Topic, between, describe, without_api_address
 

@@ -1,7 +1,5 @@
 """Exported objects lose what their cluster has generated, and keep what their authors have chosen."""
 
-from __future__ import annotations
-
 import copy
 import json
 

@@ -1,7 +1,5 @@
 """An image in an archive is what its name says."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

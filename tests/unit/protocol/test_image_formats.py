@@ -1,7 +1,5 @@
 """Archives are read as their tools write them, with one rule for names, and an error says what another file is."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import hashlib

@@ -1,7 +1,5 @@
 """The memory that kernel arguments take away."""
 
-from __future__ import annotations
-
 import pytest
 
 from nodebake.protocol.kernel_memory import usable_mib, without_reservations

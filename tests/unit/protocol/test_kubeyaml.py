@@ -1,7 +1,5 @@
 """A rewritten manifest has the same objects. The tests of builder/formats compare the parser with kubectl."""
 
-from __future__ import annotations
-
 from nodebake.protocol import kubeyaml
 
 

@@ -1,7 +1,5 @@
 """Test that copies of the cluster's record can be merged in any order, and any number of times."""
 
-from __future__ import annotations
-
 import json
 import random
 from concurrent.futures import ThreadPoolExecutor

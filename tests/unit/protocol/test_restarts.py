@@ -1,7 +1,5 @@
 """Test which units a change restarts, with the files that the build host writes for whole machines."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

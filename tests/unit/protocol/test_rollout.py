@@ -1,7 +1,5 @@
 """Test the table of a rollout's transitions, and the JSON that machines exchange."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import asdict

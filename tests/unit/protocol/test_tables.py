@@ -1,7 +1,5 @@
 """Tables fit 80 columns, and lose no text."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import given

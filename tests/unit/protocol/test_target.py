@@ -1,7 +1,5 @@
 """Test how plans move the target, and which of its copies wins."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from itertools import permutations

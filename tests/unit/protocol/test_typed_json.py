@@ -1,7 +1,5 @@
 """The reader of all records."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field

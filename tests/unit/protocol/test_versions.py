@@ -1,7 +1,5 @@
 """Test which changes of versions an update may make."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import pytest

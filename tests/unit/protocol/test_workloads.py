@@ -1,7 +1,5 @@
 """Test when a workload is ready, and when an offline machine excuses it."""
 
-from __future__ import annotations
-
 import pytest
 
 from nodebake.protocol import workloads

@@ -1,7 +1,5 @@
 """The add-ons: optional components, each with one key in the cluster file, and one package here that defines ADDON."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from nodebake.builder.addons import addresses, ingress, metrics, parts, policies, storage

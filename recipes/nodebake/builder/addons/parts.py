@@ -1,7 +1,5 @@
 """Parts that several add-ons have: namespace, permissions, and pods with few privileges."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil

@@ -1,7 +1,5 @@
 """Build the node files with which control planes install helmCharts. The controller reads them."""
 
-from __future__ import annotations
-
 import hmac
 import json
 from collections.abc import Iterable, Mapping, Sequence

@@ -3,8 +3,6 @@
 Debian's own programs write the partitions into a file. They need no root, and always write the same bytes.
 """
 
-from __future__ import annotations
-
 import os
 import tarfile
 import tempfile

@@ -3,8 +3,6 @@
 A layer's bytes follow from its files and from the tools that pack them, so all roles and clusters share the layer.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Sequence

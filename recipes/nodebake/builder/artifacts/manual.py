@@ -1,7 +1,5 @@
 """The copy of the manual that each machine gets, because its operator may have no network."""
 
-from __future__ import annotations
-
 from nodebake.builder.model.files import File
 from nodebake.builder.util.installation import RECIPES
 from nodebake.protocol.paths import RUNBOOK

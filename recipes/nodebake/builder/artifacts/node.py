@@ -4,8 +4,6 @@ Some node files are shared by all machines of a role, and others belong to one m
 setting, which a rollback restores, or identity. A file is identity unless a listing names it (see protocol/parts.py).
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

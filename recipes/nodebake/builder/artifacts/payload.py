@@ -4,8 +4,6 @@ A payload holds no secret and no setting: the cluster file only chooses its prog
 download cache, and a record in the build folder lists them.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

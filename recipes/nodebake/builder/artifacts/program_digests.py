@@ -1,7 +1,5 @@
 """Describe a payload's binaries in one file, from which protocol/restarts.py learns which of them have changed."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable

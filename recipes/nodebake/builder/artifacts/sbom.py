@@ -8,8 +8,6 @@ A scanner skips what it does not understand, without an error. tests/integration
 Grype need.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ The YAML documents are dumped from plain data, so every value in them is quoted 
 because cloud-init keeps copies of user-data that every user of the machine can read.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import Executor

@@ -1,7 +1,5 @@
 """Turn container images into parts of a payload, with the catalog from which machines import and serve them."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ that make cloud-init ignore unchecked seeds. Install them in the OS image. They 
 forged media could then bring a key of their own.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from nodebake.builder.credentials.store import Secrets

@@ -1,7 +1,5 @@
 """Write the update bundle: an archive and its blobs, which protocol/update_round.py describes."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 The update would succeed: a database initializes an empty volume, becomes ready, and accepts writes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 

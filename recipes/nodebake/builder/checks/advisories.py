@@ -1,7 +1,5 @@
 """Warn about components that lack security fixes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

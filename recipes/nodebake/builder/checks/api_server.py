@@ -1,7 +1,5 @@
 """Run a Kubernetes API server with a cluster's settings on the build host, for the duration of a check."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

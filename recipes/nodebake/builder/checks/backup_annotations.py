@@ -1,7 +1,5 @@
 """Refuse a Namespace whose annotations for backups the machines could not read."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Refuse the backup commands that the cluster would ignore."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from nodebake.builder.checks import workload_claims

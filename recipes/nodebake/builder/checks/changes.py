@@ -4,8 +4,6 @@ The build host cannot know which generation is installed. So a value may stay as
 base's value. Any other change needs `accept=` with its name. The cluster checks versions and subnets again.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import re

@@ -4,8 +4,6 @@ The build sends these names to registries. So they come from isolated renderings
 values, but no API server. Nothing that a chart renders with a server may add, remove or reorder a name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Warn about values that a chart ignores, and about Secrets that it generates again in each upgrade."""
 
-from __future__ import annotations
-
 import base64
 import difflib
 import re

@@ -1,7 +1,5 @@
 """Let the real API server and Helm judge extraObjects and helmCharts, and find the images of the charts."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -5,8 +5,6 @@ in the artifact or in system.yaml. That file lists what every machine must have,
 time.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ Helm would overwrite the cluster's definitions with crds/ when it installs a rel
 So Helm skips crds/, and control planes apply those objects like extraObjects.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Refuse a generation with older software than an earlier generation, which would take security fixes back."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Only kube-proxy has an option for that. Each other program gets one deliberate m
 the operator's mistakes or after them. So it ends before it changes the build host or contacts another host.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -3,8 +3,6 @@
 A controller that would give an object its effect is recognized by the rights of its service account.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

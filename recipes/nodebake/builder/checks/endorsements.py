@@ -3,8 +3,6 @@
 An endorsement that the cluster has outgrown causes only a warning, because it must not block a repair or a revocation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from ipaddress import ip_network
 

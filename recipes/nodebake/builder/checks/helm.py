@@ -4,8 +4,6 @@ The objects may be secret, and they differ from run to run if a chart generates 
 and in the encrypted notes.
 """
 
-from __future__ import annotations
-
 import base64
 import gzip
 import hashlib

@@ -1,7 +1,5 @@
 """Install objects and releases into the temporary API server, in the order in which a control plane does."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Sequence

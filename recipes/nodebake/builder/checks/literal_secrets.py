@@ -4,8 +4,6 @@ A finding stops the build, so a reference to a secret must not count: the name o
 variable or a template expression. YAML is only composed, which keeps the lines and the repeated keys of a template.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import suppress

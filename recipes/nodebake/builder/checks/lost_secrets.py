@@ -4,8 +4,6 @@ Git ignores the manifests of Secrets, so a clone lacks them. In a directory of m
 that, and the update would delete what may be the only copy of a database's password.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from typing import Final

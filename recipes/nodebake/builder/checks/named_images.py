@@ -1,7 +1,5 @@
 """Find the images that Kubernetes objects name, and check that the build has those of extraObjects."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase

@@ -3,8 +3,6 @@
 Controllers create objects too. So a missing name is reported only if nothing suggests that a controller creates it.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections import Counter, defaultdict

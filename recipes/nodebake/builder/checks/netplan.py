@@ -1,7 +1,5 @@
 """Check the machines' network settings with Debian's netplan."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Keep the results of slow checks for the next build. They contain rendered Secrets, so the file is encrypted."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -9,7 +7,7 @@ import zlib
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -17,7 +15,6 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from nodebake.builder.util import atomic
 from nodebake.builder.util.compact_json import canonical_json
 
-Result = TypeVar("Result")
 _NONCE_BYTES: Final = 12
 
 
@@ -38,7 +35,7 @@ class Notes:
         self.earlier: dict[str, Any] = {}
         self.used: dict[str, Any] = {}
 
-    def recall(self, name: str, compute: Callable[[], Result]) -> Result:
+    def recall[Result](self, name: str, compute: Callable[[], Result]) -> Result:
         """Return the known result, or compute it. An earlier tuple returns as a list."""
         if name not in self.used:
             self.used[name] = self.earlier[name] if name in self.earlier else compute()

@@ -4,8 +4,6 @@ The cluster would refuse the first two only behind the air gap. It would apply a
 that uninstalls an application would run at the installation.
 """
 
-from __future__ import annotations
-
 import difflib
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

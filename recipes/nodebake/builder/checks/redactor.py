@@ -4,8 +4,6 @@ A chart can encode a secret in any way, so searching for the secret is futile. I
 chart has rendered it with access to the site's objects, but not in isolation.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -3,8 +3,6 @@
 The closure check compares these references with the contents of the artifact.
 """
 
-from __future__ import annotations
-
 import json
 import posixpath
 import re

@@ -1,7 +1,5 @@
 """Describe why the API server or Helm has refused something, without the values, which may be secret."""
 
-from __future__ import annotations
-
 import difflib
 import json
 import re

@@ -1,7 +1,5 @@
 """Render the releases that an earlier generation had, and that the cluster file no longer has."""
 
-from __future__ import annotations
-
 from nodebake.builder.checks.api_server import ApiServer
 from nodebake.builder.checks.helm import Release
 from nodebake.builder.checks.notes import Notes

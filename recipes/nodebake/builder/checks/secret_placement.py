@@ -7,8 +7,6 @@ The path of a certificate's key comes from the profile table (credentials/profil
 stay on the build host, so that a mistake in a recipe or in the profile table fails the build.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence

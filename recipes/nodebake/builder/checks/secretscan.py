@@ -5,8 +5,6 @@ data is searched only for known keys, and for private keys and certificates in D
 own tests.
 """
 
-from __future__ import annotations
-
 import binascii
 import re
 import string
@@ -15,9 +13,6 @@ import zlib
 from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 _DEPTH = 4  # levels of nested encodings
 _LARGEST = 64 << 20  # bytes of unpacked gzip data; the rest is not searched
@@ -46,7 +41,7 @@ _MASTERS = b"system:masters"  # this group's full control of the cluster cannot 
 
 
 @dataclass(frozen=True, slots=True)
-class Findings(Generic[T]):
+class Findings[T]:
     """The secrets found in some bytes.
 
     Attributes:
@@ -59,7 +54,7 @@ class Findings(Generic[T]):
 
 
 @dataclass(frozen=True)
-class SecretIndex(Generic[T]):
+class SecretIndex[T]:
     """The known secrets: mappings from the bytes to search for to an object that identifies the secret.
 
     Each text makes the search slower, so a secret that each worker has must be a number, a word or a blob.

@@ -7,15 +7,13 @@ So a quick check is the complete check of a smaller site.
 Parts are connected by topics: each part offers some, and needs some. A needless connection only costs time.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from nodebake.builder.checks.helm import ANY_KIND, Release
 from nodebake.builder.checks.installation import Outcome
-from nodebake.builder.checks.notes import Notes, Result, digest
+from nodebake.builder.checks.notes import Notes, digest
 from nodebake.builder.formats.helm import ChartInputs, Forms
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.render import kinds
@@ -77,7 +75,7 @@ class Selection:
         """Return the entries of `earlier` for a title from which the cluster may have to upgrade."""
         return {generation: old for generation, old in self.earlier[name].items() if generation > 0}
 
-    def recall_upgrade(self, old: Part, attempt: Callable[[], Result]) -> Result:
+    def recall_upgrade[Result](self, old: Part, attempt: Callable[[], Result]) -> Result:
         """Return the noted result of the upgrade from an earlier form, or attempt the upgrade."""
         return self._notes.recall(self._upgrade_key(old), attempt)
 

@@ -4,8 +4,6 @@ The programs decide what is valid, so no list here has to follow upstream's rele
 error, the program runs again without that setting.
 """
 
-from __future__ import annotations
-
 import difflib
 import json
 import re

@@ -3,8 +3,6 @@
 shfmt parses the script. Its syntax tree is described at https://pkg.go.dev/mvdan.cc/sh/v3/syntax.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

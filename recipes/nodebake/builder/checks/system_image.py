@@ -1,7 +1,5 @@
 """Check that the machines have the cluster file's kernel modules and units, and the components' shared libraries."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Name the claims of extraObjects and helmCharts that no backup will cover."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Install the earlier forms of releases and objects, and find the objects that the API server does not let change."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Find out which values change nothing in a chart's objects, with few runs of Helm."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence

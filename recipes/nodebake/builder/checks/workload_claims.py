@@ -1,7 +1,5 @@
 """Find the PersistentVolumeClaims that objects create and mount. A StatefulSet's claims have N for the pod's number."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from nodebake.builder.render import kinds

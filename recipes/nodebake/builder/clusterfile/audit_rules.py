@@ -1,7 +1,5 @@
 """Warn of an audit policy that logs credentials. Rules match as in k8s.io/apiserver 1.37, pkg/audit/policy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final

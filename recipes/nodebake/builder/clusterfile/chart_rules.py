@@ -1,7 +1,5 @@
 """Check the entries of helmCharts."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Parse the texts of the cluster file. Each function returns a value, or raises Malformed with a remedy."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """List the files in a directory that `images` names."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tell image archives from lists of images and from other files, and find the archives in a directory."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import islice
@@ -54,7 +52,7 @@ def begins_like_image_archive(file: Path) -> bool:
         with untrusted.opened(file) as tar:
             names = (member.name for member in untrusted.members(tar) if not member.isdir())
             return any(map(_TYPICAL_MEMBER.fullmatch, islice(names, _PEEKED_MEMBERS)))
-    except (untrusted.InvalidArchive, OSError):
+    except untrusted.InvalidArchive, OSError:
         return False
 
 

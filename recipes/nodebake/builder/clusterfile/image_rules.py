@@ -1,7 +1,5 @@
 """Check the entries of `images`, and replace lists and directories of archives with what they contain."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterator

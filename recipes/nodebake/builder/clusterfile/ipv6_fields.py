@@ -1,7 +1,5 @@
 """Parse the IPv6 values of the cluster file. Each function returns a value, or raises Malformed with a remedy."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from ipaddress import IPv6Address, IPv6Network
 from typing import Final
@@ -24,7 +22,7 @@ def subnet(text: str, widest: int, narrowest: int) -> IPv6Network:
     first, _, prefix = text.partition("/")
     try:
         parsed = IPv6Network(f"{address(first)}/{prefix}", strict=False)
-    except (ValueError, Malformed):
+    except ValueError, Malformed:
         raise Malformed("this is not an IPv6 network", f"Write a network like fd00:10::/{widest}.") from None
     if not widest <= parsed.prefixlen <= narrowest:
         raise Malformed(f"{parsed} has an unsupported size", f"Use a prefix length from /{widest} to /{narrowest}.")

@@ -1,7 +1,5 @@
 """Check and build the IPv6 settings of a dual-stack cluster. Only machines with a kubelet have them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from ipaddress import IPv6Address, IPv6Network
 from typing import Final

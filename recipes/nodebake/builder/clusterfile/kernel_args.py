@@ -1,7 +1,5 @@
 """Parse and merge operatingSystem.kernelArgs. See Linux's kernel-parameters.txt, and kernel-command-line(7)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

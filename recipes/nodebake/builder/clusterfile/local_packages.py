@@ -1,7 +1,5 @@
 """Read the .deb files that operatingSystem.extraPackages names."""
 
-from __future__ import annotations
-
 import lzma
 import re
 import tarfile

@@ -5,8 +5,6 @@ documents are errors. YAML 1.1 and 1.2 read some bare words differently (no, 064
 word becomes an AmbiguousScalar, and the error message says what to write instead.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

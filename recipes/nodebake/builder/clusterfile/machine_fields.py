@@ -1,7 +1,5 @@
 """Parse the texts of a machine's settings. Each function returns a value, or raises Malformed with a remedy."""
 
-from __future__ import annotations
-
 import re
 from fnmatch import fnmatchcase
 from pathlib import PurePosixPath

@@ -1,7 +1,5 @@
 """Read and check the machines' settings of the cluster, and merge those of a node or pool into them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """List the manifests in a folder that extraObjects names."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Merge the operator's netplan settings, and find the mistakes that netplan itself accepts."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

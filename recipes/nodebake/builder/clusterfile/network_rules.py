@@ -1,7 +1,5 @@
 """Check and build the interface, the routes and the extra networks of a node or pool."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from ipaddress import IPv4Address, IPv4Network

@@ -1,7 +1,5 @@
 """Read certificates from the operator's CA, for the API's public names or the cluster's CAs, and check their chains."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime, timedelta
@@ -130,7 +128,7 @@ def _key(file: Path, certificate: x509.Certificate) -> bytes:
 def _is_key_of(key: PrivateKeyTypes, certificate: x509.Certificate) -> bool:
     try:
         return key.public_key() == certificate.public_key()
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         return False
 
 

@@ -1,7 +1,5 @@
 """Check that the machines of a cluster file can reach each other, and the servers that the file names."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 The manual's reference of keys is generated from the descriptions. validation.py checks the rules between keys.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Callable, Iterator
@@ -923,7 +921,7 @@ def _nearest_key(loc: Loc, value: str) -> str:
     choices = {path: get_args(kind) for path, kind in _keys(ClusterFile, loc) if path != loc[: len(path)]}
 
     def rank(path: Loc) -> tuple[float, ...]:
-        common_groups = sum(map(eq, path, loc[:-1]))
+        common_groups = sum(map(eq, path, loc[:-1], strict=False))
         return _similarity(word, path), value in choices[path], common_groups, -len(path)
 
     best = max(choices, key=rank)

@@ -3,8 +3,6 @@
 checks/settings.py gives the remaining settings to the real programs.
 """
 
-from __future__ import annotations
-
 import difflib
 import json
 import re

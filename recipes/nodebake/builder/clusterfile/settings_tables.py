@@ -1,7 +1,5 @@
 """The flags and fields that Nodebake owns, restricts or warns about. Names are separated by spaces, and may have *."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Read the public keys that `signedBy` names."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric import ec, rsa

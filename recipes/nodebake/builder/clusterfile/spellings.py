@@ -3,8 +3,6 @@
 Each function returns any other value unchanged, so that the schema reports it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from types import UnionType

@@ -1,7 +1,5 @@
 """Parse public SSH keys, and return them as lines of authorized_keys: see sshd(8)."""
 
-from __future__ import annotations
-
 import base64
 import difflib
 import re
@@ -61,7 +59,7 @@ def parse(text: str) -> str:
     try:
         base64.b64decode(match["key"], validate=True)  # cryptography skips characters that are not base64
         key = load_ssh_public_key(f"{match['type']} {match['key']}".encode())
-    except (ValueError, UnsupportedAlgorithm, NotImplementedError):
+    except ValueError, UnsupportedAlgorithm, NotImplementedError:
         raise Malformed("this SSH public key is incomplete or damaged", _REMEDY) from None
     if isinstance(key, rsa.RSAPublicKey) and key.key_size < _MIN_RSA_BITS:
         problem = f"sshd refuses this key: RSA needs at least {_MIN_RSA_BITS} bits, got {key.key_size}"

@@ -3,8 +3,6 @@
 Everything here works on a file that fits the schema (schema.py).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import json
@@ -17,7 +15,7 @@ from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from itertools import chain
 from pathlib import Path, PurePosixPath
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 from nodebake.builder import addons
@@ -84,7 +82,6 @@ TESTED_PODS_PER_NODE: Final = 100
 FLANNEL_NODES: Final = 1_000
 # In the pod network of each node: the network's own address, the broadcast address and the bridge.
 RESERVED_PER_NODE: Final = 3
-_T = TypeVar("_T")
 _DIVIDE: Final = "Split them into several clusters."
 
 
@@ -911,7 +908,7 @@ class _Rules:
         return Path(os.path.abspath(path))  # noqa: PTH100 (a link stays a link)
 
 
-def _duplicates(values: Iterable[_T]) -> Iterator[tuple[int, _T]]:
+def _duplicates[T](values: Iterable[T]) -> Iterator[tuple[int, T]]:
     """Yield the index and value of every repetition."""
     seen = set()
     for at, value in enumerate(values):

@@ -1,7 +1,5 @@
 """Check the versions of components in the cluster file."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Read the command line: the Build from its arguments, and the machines from its task names."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import re

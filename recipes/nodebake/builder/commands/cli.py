@@ -1,7 +1,5 @@
 """The main program of `doit`, in a site and in Nodebake's checkout."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

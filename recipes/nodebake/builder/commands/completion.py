@@ -4,8 +4,6 @@ doit's own `tabcompletion` knows neither NAME=VALUE arguments nor machines. The 
 option --complete before it loads any task.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Implement `doit diff`: show what an update would change. Nothing is downloaded, and the site stays as it is."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace

@@ -1,7 +1,5 @@
 """Implement `doit export` and `doit import`. Neither command opens or creates the secret store."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterator, Sequence

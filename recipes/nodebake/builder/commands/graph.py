@@ -1,7 +1,5 @@
 """Load dodo.py, and implement the commands that work on its tasks: `run`, `list` and `clean`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Describe for `doit info` what a site runs, next to what is built for it. That needs no key and no build folder."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

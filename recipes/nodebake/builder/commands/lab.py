@@ -1,7 +1,5 @@
 """Implement `doit lab` and the commands for a running lab."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Implement the commands that run no tasks, such as `doit info`, and print the result of a build."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace

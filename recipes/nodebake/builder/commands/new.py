@@ -1,7 +1,5 @@
 """Implement `doit new`: write a cluster file, and the other files that a site needs."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Run the tasks of one cluster, and print the result."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from typing import Any

@@ -1,10 +1,8 @@
 """Implement `doit outdated`: newer patch releases of the cluster's components, and Debian's pending updates."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 from urllib.parse import urlsplit
 
 from nodebake.builder.checks import advisories
@@ -20,8 +18,6 @@ from nodebake.builder.sources.debian.versions import debian_versions
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import warning_line
 from nodebake.protocol.tables import table
-
-_T = TypeVar("_T")
 
 
 class _Status(NamedTuple):
@@ -40,7 +36,7 @@ class _Answers:
     def __init__(self) -> None:
         self._answers: dict[str, Any] = {}
 
-    def get(self, inputs: Sequence[object], ask: Callable[[], _T]) -> _T:
+    def get[T](self, inputs: Sequence[object], ask: Callable[[], T]) -> T:
         """Return the result of ask(), which depends only on the inputs and on the command line."""
         key = repr(inputs)
         if key not in self._answers:
@@ -50,7 +46,7 @@ class _Answers:
                 self._answers[key] = error
         if isinstance(self._answers[key], BakeError):
             raise self._answers[key]
-        return cast(_T, self._answers[key])
+        return cast(T, self._answers[key])
 
 
 def outdated(build: Build) -> Result:

@@ -1,7 +1,5 @@
 """Turn the rows of table.py into argparse's parsers, for command lines and for the help."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from argparse import SUPPRESS, ArgumentParser

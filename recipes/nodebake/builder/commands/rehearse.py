@@ -1,7 +1,5 @@
 """Implement `doit rehearse`. Its artifacts and keys are in the lab's folder, and are removed with the lab."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Describe builds: the summaries at the end of a build, and the output of `doit info` as text and as JSON."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import datetime

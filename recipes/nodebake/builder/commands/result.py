@@ -1,7 +1,5 @@
 """The result of a command that people read as text, and that pipelines read as JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """Implement `doit reveal`: print a secret that somebody types at a machine's console. Explanations go to stderr."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

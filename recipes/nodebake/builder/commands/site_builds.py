@@ -5,8 +5,6 @@ versions, compiles and starts an API server, and the lock file does not depend o
 process then runs the site's OWN_TASKS, and finds in memory what was computed for the earlier sites.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Sequence

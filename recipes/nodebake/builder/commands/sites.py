@@ -1,7 +1,5 @@
 """Handle a directory in `cluster=`: read its sites, and combine the results of a command for each site."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The table of doit's commands and options. Parsing, help, completion and the reference all read this table."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Sequence
 from dataclasses import replace

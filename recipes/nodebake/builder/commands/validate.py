@@ -3,8 +3,6 @@
 To add a check, add a line to CHECKS. A check that runs programs names them, and gets those that the cache has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Implement `doit verify FILE ...`: look up each file's digest in the signed SHA256SUMS of any generation."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The profile table, PROFILES, is in builder/credentials/profiles.py, because the store generates keys from it.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 A password has 96 random bits, so its hash needs no work factor, and hashing costs a large cluster no time.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

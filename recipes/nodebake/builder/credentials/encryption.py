@@ -11,8 +11,6 @@ The .gitignore in the directory admits only the encrypted file and its .gitattri
 checking out an earlier commit would remove it, and git would then offer the plain files.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os
@@ -354,7 +352,7 @@ def _recorded(files: PlainFiles, field: str) -> set[str]:
     """Return the revisions or the file names in cluster.json, or none if it is damaged. store.py verifies the file."""
     try:
         return set(json.loads(files.read(RECORD))["content"][field])
-    except (FileNotFoundError, ValueError, TypeError, KeyError):
+    except FileNotFoundError, ValueError, TypeError, KeyError:
         return set()
 
 

@@ -3,8 +3,6 @@
 Servers only send an endorsement. It never enters a file of trusted CAs, so the company cannot authenticate a client.
 """
 
-from __future__ import annotations
-
 from cryptography import x509
 
 from nodebake.builder.credentials import pki

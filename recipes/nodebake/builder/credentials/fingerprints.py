@@ -1,7 +1,5 @@
 """Name the credentials of a cluster in a form that is not secret."""
 
-from __future__ import annotations
-
 import hmac
 
 from nodebake.builder.credentials.profiles import WORKERS, admin_owner, owner_word

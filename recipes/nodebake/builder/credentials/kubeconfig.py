@@ -1,7 +1,5 @@
 """Write self-contained kubeconfig files, with embedded CA, certificate, key or token."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ machines. After `doit rekey NODE.iso`, the OU has a revision, and the service re
 from the secret store, and the CA's key never leaves the build host.
 """
 
-from __future__ import annotations
-
 import hmac
 from datetime import UTC, datetime
 from functools import lru_cache

@@ -5,8 +5,6 @@ key and nonce from the system's random source. This module derives the three fro
 synthetic IV does (RFC 5297). Different contents therefore share neither a key nor a nonce.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

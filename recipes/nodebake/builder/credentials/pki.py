@@ -5,8 +5,6 @@ The same keys, names, times and serial seed always give the same certificate. EC
 certificate.
 """
 
-from __future__ import annotations
-
 import hmac
 from dataclasses import dataclass
 from datetime import datetime

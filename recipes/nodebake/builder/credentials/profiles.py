@@ -4,8 +4,6 @@ The secret store generates keys from this table, and certificates.py issues cert
 This module contains no keys and does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """The recipients of an encrypted store: read them from the command line, and refuse a change that could lose keys."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Sequence
 from pathlib import Path

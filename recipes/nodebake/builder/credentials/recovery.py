@@ -1,7 +1,5 @@
 """The recovery keys of encrypted disks. Each machine generates its own, and encrypts it for the secret store."""
 
-from __future__ import annotations
-
 import base64
 import re
 from functools import cache
@@ -35,7 +33,7 @@ def read_key(file: Path, identity: bytes) -> str:
     except OSError as error:
         remedy = "specify a machine of the cluster file, or a copy of recovery-key.age"
         raise BakeError(f"cannot read this file: {error.strerror}", where=file, remedy=remedy) from error
-    except (pyrage.DecryptError, ValueError):
+    except pyrage.DecryptError, ValueError:
         key = b""
     if not _RECOVERY_KEY.fullmatch(key):  # anybody can encrypt for the store, also escape sequences for a terminal
         raise BakeError(

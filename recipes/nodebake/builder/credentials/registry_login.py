@@ -1,7 +1,5 @@
 """Read the logins that the cluster file names, for registries, the backup target and the build host's downloads."""
 
-from __future__ import annotations
-
 import os
 
 from nodebake.builder.model.cluster import BackupTarget, DownloadHost, Registry

@@ -4,8 +4,6 @@ A renewal moves only the end of a certificate. The key, the names and notBefore 
 machine whose clock is behind the build host's accepts the new certificate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime
 

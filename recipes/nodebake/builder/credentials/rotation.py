@@ -13,8 +13,6 @@ The backup key and the workers' key are the newest ones in every round, and thei
 repeats old rounds with today's tokens and passwords, so no round may be encrypted for a key that a thief may have.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from nodebake.builder.credentials.store import Secrets

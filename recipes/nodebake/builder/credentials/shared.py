@@ -1,7 +1,5 @@
 """Generate the keys that a whole cluster shares, as files of the secret store: path -> content."""
 
-from __future__ import annotations
-
 import base64
 import secrets
 from collections.abc import Collection, Mapping

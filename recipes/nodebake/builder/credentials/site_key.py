@@ -4,8 +4,6 @@ It is kept in the user's data directory (XDG Base Directory Specification 0.8), 
 site's directory can delete it. Its name ends with the cluster's ID, so every clone of the site finds the same file.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 from collections.abc import Callable

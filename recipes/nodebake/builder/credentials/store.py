@@ -38,8 +38,6 @@ has the administrator: if the name returns, it gets a new key. Only rekey() repl
 A site's store is normally encrypted: these files are then inside one file in the same directory (encryption.py).
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac
@@ -841,7 +839,7 @@ def _parse(files: PlainFiles, name: str, data: bytes) -> dict[str, Any]:
         parsed = json.loads(data)
         if parsed["sha256"] == _digest(parsed["content"]):
             content = parsed["content"]
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         pass
     # Raised outside of the except block, so that no traceback can show the secret text.
     if content is None:

@@ -1,7 +1,5 @@
 """The key that opens an encrypted secret store: the site key, a file from the command line, or a typed passphrase."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import shlex
@@ -249,7 +247,7 @@ def _ask_passphrase(where: Path, new: bool) -> str:
     try:
         passphrase = getpass.getpass(f"{'New passphrase' if new else 'Passphrase'} for {where}: ")
         repeated = getpass.getpass("Repeat the passphrase: ") if new else passphrase
-    except (EOFError, KeyboardInterrupt):
+    except EOFError, KeyboardInterrupt:
         raise BakeError("no passphrase was typed", where=where, remedy="type it, or add key=FILE") from None
     if repeated != passphrase:
         raise BakeError("the passphrases do not match", where=where, remedy="run the command again")

@@ -4,8 +4,6 @@ A token only authenticates. Its rights come from bindings to the group system:bo
 every token. So the Secrets need no extra groups.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

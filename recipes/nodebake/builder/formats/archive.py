@@ -1,7 +1,5 @@
 """Write an archive with a manifest and its parts. protocol/archive.py describes the format."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path

@@ -5,8 +5,6 @@ which may fail until the definitions exist. So Helm gets a copy of the chart wit
 Helm also checks the values with this copy, which lacks the schemas that refer to the build host.
 """
 
-from __future__ import annotations
-
 import gzip
 import io
 import posixpath

@@ -1,7 +1,5 @@
 """Write cpio archives in the format "newc": see Linux's Documentation/driver-api/early-userspace/buffer-format.rst."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Iterable
 from pathlib import PurePosixPath

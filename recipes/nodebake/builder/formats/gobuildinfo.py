@@ -5,8 +5,6 @@ The section starts with a magic number and flags. Two strings follow at offset 3
 and the module list.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -50,7 +48,7 @@ def read(program: Path) -> BuildInfo | None:
     """Return the build information of a program, or None if the file is unreadable or has no build information."""
     try:
         return _parse(_section(program))
-    except (OSError, ValueError, LookupError, OverflowError, ELFError):  # for example an empty or damaged file
+    except OSError, ValueError, LookupError, OverflowError, ELFError:  # for example an empty or damaged file
         return None
 
 

@@ -3,8 +3,6 @@
 A chart directory is packed without Helm, because `doit diff` needs the archive's digest on hosts that have no Helm.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Let an ISO 9660 volume boot from a USB stick."""
 
-from __future__ import annotations
-
 import struct
 
 EFI_IMAGE = "efi.img"  # the FAT file system with the boot loaders of a bootable volume

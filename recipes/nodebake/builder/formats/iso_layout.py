@@ -4,8 +4,6 @@ The layout depends on the names and sizes of the files, but not on their content
 and the kernel can copy large files into the volume.
 """
 
-from __future__ import annotations
-
 import tempfile
 import threading
 import time

@@ -1,7 +1,5 @@
 """Read a file with Kubernetes manifests or Helm values as kubectl and Helm do, and report errors with their places."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass

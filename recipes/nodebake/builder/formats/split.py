@@ -1,7 +1,5 @@
 """Write a file whole, or in the pieces that protocol/pieces.py reads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -4,8 +4,6 @@ mksquashfs comes from a Debian package that is unpacked for the build, because i
 same files always give the same image, whatever the time, the folder and the number of processors.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 The same files always give the same bytes. Large files are streamed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -4,8 +4,6 @@ Each file in blobs/ is named by its SHA-256, and so is each piece of a large blo
 different bytes under one name, whatever their versions and their limits for the size of a file.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 Helm 4 loads references from files and URLs, and resolves relative ones against file:/// (pkg/chart/common/util).
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Final
@@ -23,5 +21,5 @@ def may_read_host(content: bytes) -> bool:
     try:
         entries = leaves(json.loads(content.decode("utf-8-sig")))
         return any(path and path[-1] in _KEYWORDS and not _HARMLESS.match(str(value)) for path, value in entries)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return True

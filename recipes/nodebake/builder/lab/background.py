@@ -3,8 +3,6 @@
 A lab ends with the process that creates it. `doit lab` therefore starts a background process that holds the lab.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex
@@ -198,7 +196,7 @@ def _pid_of_lab(folder: Path) -> int | None:
     """Return the PID of the lab's process; None if the lab is not running."""
     try:
         pid = int((folder / "pid").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return pid if _is_lab(pid, folder) else None
 

@@ -3,8 +3,6 @@
 Their names contain the name of the lab's run, by which the cleanup after a killed run finds its processes and groups.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

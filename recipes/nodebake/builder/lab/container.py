@@ -1,7 +1,5 @@
 """A lab machine that is a systemd-nspawn container with systemd as its first process."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal
@@ -212,7 +210,7 @@ def _is_init(pid: int) -> bool:
     try:
         status = Path(f"/proc/{pid}/status").read_text()
         program = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")[0]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     ids = next(line for line in status.splitlines() if line.startswith("NSpid:")).split()
     return ids[-1] == "1" and b"nspawn" not in program

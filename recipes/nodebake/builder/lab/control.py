@@ -3,8 +3,6 @@
 The socket is in the lab's own /run, so only root can reach it, and it ends with the lab.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Callable, Mapping, Sequence
@@ -68,7 +66,7 @@ def request(lab_pid: int, action: str, names: Sequence[str]) -> str:
                 answer = json.load(stream)
     except PermissionError:
         raise LabError("cannot change the lab: it belongs to root", remedy="run this command with sudo") from None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise LabError("cannot change the lab: it has stopped", remedy="start it again with doit lab") from None
     if "problem" in answer:
         raise LabError(answer["problem"], where=answer.get("where"), remedy=answer.get("remedy"))

@@ -5,8 +5,6 @@ see "Device controller" in the kernel's admin-guide/cgroup-v2, and RFC 9669 for 
 remove the program, so it prevents accidents, not attacks.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import struct

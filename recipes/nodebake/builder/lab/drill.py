@@ -1,7 +1,5 @@
 """The lab's side of `doit lab:lose`, `doit lab:start` and `doit lab:attach`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The lab's requirements on the host (root, programs, kernel modules), and functions that run programs and wait."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
@@ -9,7 +7,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from nodebake.builder.util.errors import BakeError
 
@@ -43,7 +40,6 @@ _MIN_INOTIFY_INSTANCES = 8192
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 Argument = str | os.PathLike[str]
-_Value = TypeVar("_Value")
 
 
 class LabError(BakeError):
@@ -132,7 +128,7 @@ def run(
     return result
 
 
-def wait(condition: Callable[[], _Value], seconds: float, expected: str, interval: float = 0.2) -> _Value:
+def wait[Value](condition: Callable[[], Value], seconds: float, expected: str, interval: float = 0.2) -> Value:
     """Call the condition until its result is true, and return that result. A LabError counts as false.
 
     Args:

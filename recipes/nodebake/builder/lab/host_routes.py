@@ -5,8 +5,6 @@ routes lead through a pair of virtual network cards. The kernel removes the pair
 if the lab is killed.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The machines of a running lab, and what a drill does to them: lose disks, start machines, attach a backup disk."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -121,7 +119,7 @@ class Machines:
                 machine.drives.add_tarball(self._tarball(node))
             if self._backup_path and machine.takes_backup_disk:
                 machine.attach_backup_disk(self._backup_path)
-        except (LabError, OSError):
+        except LabError, OSError:
             machine.delete_disk()  # so that another attempt can create the disk again
             raise
         return machine

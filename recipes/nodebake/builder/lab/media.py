@@ -1,7 +1,5 @@
 """The drives of a container: the ISO files below /dev/disk/by-label, and the seed that cloud-init reads."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -5,8 +5,6 @@ even by SIGKILL, the pipe closes and the first process ends too. The kernel then
 namespaces and removes their mounts.
 """
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Sequence
@@ -100,5 +98,5 @@ def children(pid: int) -> list[int]:
             for path in Path(f"/proc/{pid}/task").iterdir()
             for word in (path / "children").read_text().split()
         ]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return []

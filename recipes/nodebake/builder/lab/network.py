@@ -4,8 +4,6 @@ The lab itself has an address in each of the machines' networks, which kubectl u
 networks, the lab also routes between them and owns their gateways' addresses.
 """
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address, IPv4Network
 
 from nodebake.builder.lab.host import LabError

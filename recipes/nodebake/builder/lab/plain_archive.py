@@ -3,8 +3,6 @@
 Usage: python -m nodebake.builder.lab.plain_archive ARCHIVE OUTPUT
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import tarfile

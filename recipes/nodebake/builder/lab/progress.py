@@ -1,7 +1,5 @@
 """The progress display of `doit lab`: one line for each machine, updated in place on a terminal."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterable

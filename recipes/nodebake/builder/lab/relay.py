@@ -3,8 +3,6 @@
 The relay runs in the lab's network namespace. It inherits the listening socket that was opened on the host.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

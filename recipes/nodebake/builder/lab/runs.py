@@ -3,8 +3,6 @@
 Each running lab holds a lock on its own folder. When a lab starts, it removes all folders whose locks are free.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import secrets

@@ -3,8 +3,6 @@
 Names are those of the cluster file. The cluster file uses the names of kubeadm and k0sctl where these have one.
 """
 
-from __future__ import annotations
-
 import difflib
 import json
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Plan how machines with thin media download their payload: the URLs, and when each machine begins."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 

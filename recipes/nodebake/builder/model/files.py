@@ -1,7 +1,5 @@
 """Data types for files on a machine, and for their origins."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Errors and warnings about the cluster file."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from nodebake.builder.util.errors import BakeError

@@ -1,7 +1,5 @@
 """The history of a cluster: its generations in one line of descent, each as the difference from its parent."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Collection, Iterable, Iterator, Mapping

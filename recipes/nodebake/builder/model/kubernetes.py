@@ -1,7 +1,5 @@
 """The supported minor versions of Kubernetes, and how Nodebake's configuration differs between them."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from nodebake.protocol import versions

@@ -3,8 +3,6 @@
 credentials/profiles.py lets the certificates of different machines expire on different days.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import timedelta
 

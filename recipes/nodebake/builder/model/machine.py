@@ -1,7 +1,5 @@
 """Settings of a machine's operating system, merged from the cluster and from the node or pool."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 

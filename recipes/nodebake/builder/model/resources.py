@@ -1,7 +1,5 @@
 """Building blocks for the Kubernetes objects that Nodebake generates."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

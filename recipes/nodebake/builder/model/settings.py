@@ -1,7 +1,5 @@
 """Settings of Kubernetes and etcd that the cluster file passes on under upstream's names."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

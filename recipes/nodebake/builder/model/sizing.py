@@ -12,8 +12,6 @@ Sources are cited by these short names:
 - KEP-589: Kubernetes' "Efficient Node Heartbeats"
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import ceil
 

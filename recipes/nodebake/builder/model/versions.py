@@ -1,7 +1,5 @@
 """The components whose versions a cluster file can set. kubernetes.py has the versions of Kubernetes."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -8,8 +8,6 @@ objects of that kind, and never becomes ready without the permission. So a polic
 only API groups that kube-apiserver serves itself. One of the files matches all groups, but only requests of machines.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

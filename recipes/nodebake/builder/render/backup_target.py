@@ -1,7 +1,5 @@
 """Write the file that tells a machine its backup target."""
 
-from __future__ import annotations
-
 from nodebake.builder.credentials.registry_login import credentials
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.builder.model.files import File

@@ -1,7 +1,5 @@
 """The kinds of Kubernetes objects: which ones have no namespace, and which ones other objects define."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Write the node files for the settings of a machine's operating system, and for its accounts."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator, Sequence

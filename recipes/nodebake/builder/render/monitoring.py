@@ -1,7 +1,5 @@
 """Generate the ConfigMap with which Prometheus finds the machines, and verifies their certificates."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from typing import get_args

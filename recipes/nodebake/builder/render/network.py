@@ -1,7 +1,5 @@
 """Write a machine's network configuration in netplan's format, which is also version 2 of cloud-init's."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from itertools import chain

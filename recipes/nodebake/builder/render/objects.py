@@ -4,8 +4,6 @@ None of the objects is secret, except what the operator puts into extraObjects. 
 the API server, not an object that is applied.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections.abc import Iterable, Mapping

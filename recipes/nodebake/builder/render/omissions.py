@@ -1,7 +1,5 @@
 """Find the operator's objects that the cluster does not get, and name them in warnings."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path

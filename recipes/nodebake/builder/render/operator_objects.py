@@ -3,8 +3,6 @@
 Only kind, name and namespace are checked here. Any other field may be malformed until checks/charts.py has passed.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 from collections.abc import Iterable

@@ -10,8 +10,6 @@ A rollback restores the result of a template, unless its name ends in `.identity
 machine or the API's address.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Write the files that tell a machine what belongs to its settings and to its identity (see protocol/parts.py)."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Write the configuration that containerd and the kubelet need to pull from the cluster's registries."""
 
-from __future__ import annotations
-
 import base64
 import re
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Apply upstream's settings from the cluster file to command lines and configuration files."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """List the components of a build, from its bills of materials."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from pathlib import PurePath

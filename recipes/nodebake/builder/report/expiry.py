@@ -1,7 +1,5 @@
 """List what expires, with the functions that give the certificates and tokens their dates."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A role has a daemon if the role gets the daemon's tree of overlays/. Answers need no rules of their own.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Address, IPv6Address

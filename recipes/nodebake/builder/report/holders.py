@@ -1,7 +1,5 @@
 """Say who holds which secret, from the table that each build enforces."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from nodebake.builder.checks.secret_placement import Kind

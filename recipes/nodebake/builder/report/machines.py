@@ -1,16 +1,11 @@
 """Arrange the machines for the drawing, and work out which failures the cluster survives."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from nodebake.builder.model.cluster import Cluster, Network, Node, Role
-
-Item = TypeVar("Item")
-Key = TypeVar("Key", bound=Hashable)
 
 ROLES: Mapping[Role, str] = {
     "load-balancer": "load balancer",
@@ -42,7 +37,7 @@ class Outage(NamedTuple):
     is_survived: bool
 
 
-def grouped(items: Iterable[Item], key: Callable[[Item], Key]) -> dict[Key, list[Item]]:
+def grouped[Item, Key: Hashable](items: Iterable[Item], key: Callable[[Item], Key]) -> dict[Key, list[Item]]:
     """Return the items by key, in the order of their first appearance."""
     groups: dict[Key, list[Item]] = {}
     for item in items:

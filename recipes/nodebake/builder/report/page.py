@@ -1,7 +1,5 @@
 """Render the report: one HTML document without scripts and external files, which is also well-formed XML."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path

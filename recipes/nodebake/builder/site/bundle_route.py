@@ -1,7 +1,5 @@
 """Find the earlier bundles that a site has to install first, because no update skips a minor version of Kubernetes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -75,7 +73,7 @@ def _stages(paths: Paths, history: History, files: Iterable[Path]) -> Iterator[S
         try:
             with file.open("rb") as stream:
                 manifest = update_round.parse(read_manifest(stream))
-        except (BadPartError, ValueError, LookupError):  # a damaged bundle, or one of Nodebake 0.3
+        except BadPartError, ValueError, LookupError:  # a damaged bundle, or one of Nodebake 0.3
             continue
         if manifest.generation in generations:
             number = manifest.generation.number

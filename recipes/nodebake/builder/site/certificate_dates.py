@@ -1,7 +1,5 @@
 """Describe the renewals of a cluster's certificates and the next deadlines, as facts and as advice."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from nodebake.builder.credentials import renewal

@@ -1,7 +1,5 @@
 """The state of one build: what every step reads."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Calculate the disk space that a machine needs. recipes/docs/sizing.md explains the numbers to operators."""
 
-from __future__ import annotations
-
 import math
 from functools import cache
 from typing import NamedTuple

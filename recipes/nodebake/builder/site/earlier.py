@@ -1,7 +1,5 @@
 """Find the earlier state of a site, from which a rehearsal updates to the current state."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 They may be secret, so they are a part of the secret store's copy of the last build (last_build.py).
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from typing import Any

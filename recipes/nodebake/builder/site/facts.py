@@ -1,7 +1,5 @@
 """Collect the facts of a build, which the history records. recipes/nodebake/protocol/facts.py describes their form."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from dataclasses import MISSING, asdict, fields, replace

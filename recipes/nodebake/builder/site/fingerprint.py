@@ -1,7 +1,5 @@
 """Compute digests of everything that artifacts depend on, to decide whether an artifact has to be built again."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Find versions of a site's files in git. Nothing is found without git, or outside a repository that git accepts."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -5,8 +5,6 @@ is made of receipts, never of the folder's content. So no file is read again for
 that was changed or added afterwards. recipes/docs/carry-media.md has the reviewer's side.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import json
@@ -44,7 +42,7 @@ def receipt(build: Build, paths: Sequence[Path]) -> dict[str, str]:
         return {}
     names = [str(path).removeprefix(f"{build.paths.folder}/") for path in paths]
     sizes = [path.stat().st_size for path in paths]
-    return {"checksums": json.dumps(list(map(Part, names, sha256_of_each(paths), sizes)))}
+    return {"checksums": json.dumps(list(map(Part, names, sha256_of_each(paths), sizes, strict=True)))}
 
 
 def seal(build: Build, values: Mapping[str, str], inputs_digest: str) -> dict[str, str]:

@@ -1,7 +1,5 @@
 """Check a build against the cluster's history, and record the build as a generation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache, partial
 from typing import NamedTuple

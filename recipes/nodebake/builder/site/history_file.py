@@ -12,8 +12,6 @@ After the first receipt, the line before the signature also has "receipt" and "r
 Each change replaces the last line. So git cannot merge two branches that have both changed the history.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterator
@@ -113,7 +111,7 @@ def parse(path: Path, data: bytes) -> SignedHistory:
                 records, trailer.since, trailer.store, trailer.rekeyed, trailer.receipt, trailer.receipt_base
             )
             return SignedHistory(history, fingerprint_of(key))
-    except (ValueError, LookupError, TypeError, AttributeError):
+    except ValueError, LookupError, TypeError, AttributeError:
         pass
     raise BakeError(
         "cannot verify the history: it was edited or merged, or a newer Nodebake wrote it",

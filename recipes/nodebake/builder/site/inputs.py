@@ -3,8 +3,6 @@
 Values that depend on every machine are computed once for each build.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ right only about what the machine needs until then. The history records a digest
 A thin seed, together with the boot.iso and payloads.iso of its build, counts as one ISO.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import datetime
 from functools import cache

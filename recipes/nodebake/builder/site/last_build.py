@@ -5,8 +5,6 @@ has no payloads, only their outlines. The node files stay compressed as they are
 5,000 machines would slow down each build.
 """
 
-from __future__ import annotations
-
 import base64
 import gzip
 import hashlib

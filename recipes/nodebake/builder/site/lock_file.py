@@ -17,8 +17,6 @@ builder/sources/ write its sections, and verify each entry before a build host f
 imported export, and turns off all downloads.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from nodebake.builder.model.cluster import Cluster

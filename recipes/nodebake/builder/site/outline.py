@@ -4,8 +4,6 @@ An outline has the payload's files that machines copy to their disks, and the ve
 part that only a build reveals, it has a digest of that part's inputs. The part changes only if this digest does.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import sys

@@ -12,8 +12,6 @@ git can take back history and store together. The branch's log shows that, and s
     <secret store>/.history         the history as the last build on this host has left it
 """
 
-from __future__ import annotations
-
 import filecmp
 import shlex
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """The paths of all files that a build writes."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from functools import cached_property

@@ -4,8 +4,6 @@ Anybody who has handled the media can write a receipt. So a receipt only decides
 cluster refuses an incomplete bundle. History.without_receipt is for all other decisions.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Keep the operator's keys and passwords out of git and out of images."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

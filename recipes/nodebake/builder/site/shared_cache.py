@@ -1,7 +1,5 @@
 """Share one download cache between all sites and clones of a user."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

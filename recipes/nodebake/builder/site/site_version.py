@@ -1,7 +1,5 @@
 """Refuse a site that a newer Nodebake has built, before any command reads or changes the site's other files."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Find the cluster's own keys among the files that git tracks. The encrypted secret store belongs there."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Find the operator's manifests, values files and chart files in which a secret is written out."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress

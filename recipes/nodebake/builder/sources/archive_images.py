@@ -1,7 +1,5 @@
 """Read the archives and image directories that `images` names."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Obtain the files of each component: upstream's release binaries, or binaries built from Go modules."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
@@ -19,20 +17,18 @@ import yaml
 
 from nodebake.builder.model.cluster import Arch, Cluster, Source
 from nodebake.builder.model.files import Fetched, Origin
-from nodebake.builder.model.versions import numbers
 from nodebake.builder.sources import releases
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import Component, load_components, used_components
 from nodebake.builder.sources.golang import (
     COMPILER_FLAGS,
     Build,
-    Go,
     Toolchain,
     find_c_compiler,
     find_go,
-    is_new_enough,
     find_packages,
     go_build,
+    is_new_enough,
     library_identity,
     module_at,
     native_arch,

@@ -1,7 +1,5 @@
 """Describe the build host: its directories and download settings."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Cache downloaded and built files by their SHA-256."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

@@ -1,7 +1,5 @@
 """Keep the secret that authenticates the records in the download cache. The secret is outside the cache."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

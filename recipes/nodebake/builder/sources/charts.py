@@ -4,8 +4,6 @@ The lock file pins a downloaded chart at its first use, but only the cluster fil
 Formats: https://helm.sh/docs/topics/chart_repository/ and https://helm.sh/docs/topics/registries/.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterator
@@ -111,7 +109,7 @@ def _look_up_in_index(chart: HelmChart, repo: str, build_host: BuildHost) -> tup
                 else "correct the name of the chart, or repo",
             )
         url = urljoin(index_url, entry["urls"][0])
-    except (yaml.YAMLError, ValueError, LookupError, TypeError, AttributeError):
+    except yaml.YAMLError, ValueError, LookupError, TypeError, AttributeError:
         problem = f"cannot read {index_url}: it is not the index of a chart repository"
         raise BakeError(problem, where=chart.where, remedy="write the URL that `helm repo add` takes") from None
     if url.startswith(OCI_SCHEME) and ":" not in url.rpartition("/")[2]:
@@ -138,7 +136,7 @@ def _pull(chart: HelmChart, url: str, sha256: str, build_host: BuildHost) -> Pat
         content = registry.fetch_tag(name.tag)
     try:
         [digest] = [layer["digest"] for layer in untrusted.document(content)["layers"] if layer["mediaType"] == _LAYER]
-    except (ValueError, LookupError, TypeError, AttributeError):
+    except ValueError, LookupError, TypeError, AttributeError:
         problem = f"cannot use {chart.source}: it is not a Helm chart"
         raise BakeError(problem, where=chart.where, remedy="specify a chart uploaded with `helm push`") from None
     if sha256 not in ("", str(digest).removeprefix("sha256:"), hashlib.sha256(content).hexdigest()):

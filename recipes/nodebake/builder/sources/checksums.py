@@ -1,7 +1,5 @@
 """Find the digests of release files in the lists of checksums that upstream publishes."""
 
-from __future__ import annotations
-
 import re
 from urllib.parse import urljoin
 

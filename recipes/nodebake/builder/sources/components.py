@@ -1,7 +1,5 @@
 """Load components.yaml, which defines the version and the sources of each component."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache

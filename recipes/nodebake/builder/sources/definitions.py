@@ -1,7 +1,5 @@
 """Obtain the CustomResourceDefinitions of a component from the same source as its programs."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Download files over HTTP: retry and resume after network errors, and verify every file by its digest."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -312,7 +310,7 @@ class _Download:
             saved = json.loads(self.validator_file.read_bytes())
             if saved["url"] == self.url and self.partial.stat().st_size > 0:
                 return str(saved["validator"])
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             pass
         return None
 

@@ -3,8 +3,6 @@
 The exporting host has no key, so the manifest is not signed. The operator carries the file's SHA-256 by another route.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os
@@ -87,7 +85,7 @@ def verify(file: IO[bytes], sha256: str, host: BuildHost) -> Manifest:
     verified = io.BytesIO(beginning)
     try:
         manifest = Manifest.model_validate_json(read_manifest(verified))
-    except (BadPartError, ValidationError):
+    except BadPartError, ValidationError:
         problem = "cannot import this file: it is not an export that this Nodebake can read"
         raise BakeError(problem, where=file.name, remedy=f"if doit export wrote the file, {INSTALL}") from None
     file.seek(verified.tell())

@@ -4,8 +4,6 @@ containerd unpacks only tar layers, so OCI artifacts with raw files would give a
 layers, so each large file gets its own. The layers are not compressed, because that is slow for gigabytes of weights.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import zlib

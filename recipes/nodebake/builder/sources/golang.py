@@ -1,7 +1,5 @@
 """Build Go programs from Go modules, reproducibly: the same toolchain builds the same bytes on every machine."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

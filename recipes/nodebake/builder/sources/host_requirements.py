@@ -1,7 +1,5 @@
 """Report everything that the build host lacks in one message, before a build creates anything."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

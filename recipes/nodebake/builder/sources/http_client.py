@@ -1,7 +1,5 @@
 """Send all HTTP requests of the build host, with its proxy, CAs and logins. Retry or explain failures."""
 
-from __future__ import annotations
-
 import os
 import re
 import ssl
@@ -430,7 +428,7 @@ def _details(response: requests.Response, body: bytes) -> str:
     try:
         errors = untrusted.document(body)["errors"]
         text = "; ".join(str(error.get("message") or error["code"]) for error in errors)
-    except (ValueError, LookupError, TypeError, AttributeError):
+    except ValueError, LookupError, TypeError, AttributeError:
         # A rate limiter in front of a registry has its own format. Other errors may repeat a URL with a token.
         is_quoted = response.status_code == _TOO_MANY_REQUESTS and not body.lstrip().startswith(b"<")
         text = body.decode(errors="replace") if is_quoted else ""

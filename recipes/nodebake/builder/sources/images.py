@@ -1,7 +1,5 @@
 """Obtain container images: pause, those of components, and the images that the cluster file lists."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace

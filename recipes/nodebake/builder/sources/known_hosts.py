@@ -3,8 +3,6 @@
 A chart can encode its values in an image's name. The request, or only the DNS query, would deliver them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 from urllib.parse import urlsplit
 

@@ -1,7 +1,5 @@
 """Name the licences of Debian packages and Go modules. A licence that is not known is left out, and never guessed."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

@@ -6,8 +6,6 @@ Debian's signed index, and notes that in its cache. Only then does the entry rep
 The name of that receipt is a MAC, so other writers of the cache cannot create one.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from pathlib import Path

@@ -5,8 +5,6 @@ Podman and Helm use Docker's format: containers-auth.json(5).
 Error messages quote neither these files nor the output of a credential helper, because both contain passwords.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import netrc

@@ -4,8 +4,6 @@ Release hosts and their mirrors have no common list of versions. So Nodebake ask
 versions, as a build would. That needs no further host or login, and finds only releases that a build can download.
 """
 
-from __future__ import annotations
-
 import re
 
 from nodebake.builder.model.cluster import Arch

@@ -4,14 +4,12 @@ A record contains the digests that later tasks verify files with. Records are in
 change them. The digest of each record is therefore stored in the secret store's folder.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import asdict
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from nodebake.builder.model.files import Fetched, Image
 from nodebake.builder.util import atomic
@@ -22,7 +20,6 @@ from nodebake.protocol.typed_json import Reader
 
 SECTION = "records"  # of the file with the digests of the records
 
-_T = TypeVar("_T")
 _REMEDY = "remove the file, and run doit again"
 _ENTRIES = Reader(list[dict[str, Any]], "the record of an earlier task", _REMEDY)
 _FETCHED = Reader(list[Fetched], "the record of downloaded files", _REMEDY)
@@ -92,7 +89,7 @@ def _parse_images(content: bytes) -> list[Image]:
     return _IMAGES.convert([entry for entry in _ENTRIES.parse(content) if "blobs" in entry])
 
 
-def _read(reader: Reader[_T], path: Path) -> _T:
+def _read[T](reader: Reader[T], path: Path) -> T:
     with record_errors(path):
         return reader.parse(path.read_bytes())
 

@@ -1,7 +1,5 @@
 """Download upstream's releases, and decide whether a build may do without them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

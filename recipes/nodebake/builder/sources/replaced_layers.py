@@ -4,8 +4,6 @@ Sites share the cache, so each cluster notes there which layers it has made and 
 made from a site's own files ever count as replaced: a download may not be repeatable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 

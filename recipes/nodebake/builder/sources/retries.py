@@ -1,7 +1,5 @@
 """How often, and after which delay, a failed download or upload is tried again."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 _LONGEST_REQUEST = 30.0  # seconds that a server may ask to wait

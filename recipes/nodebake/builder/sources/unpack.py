@@ -1,7 +1,5 @@
 """Extract single files from upstream's archives."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Mapping
 from pathlib import Path

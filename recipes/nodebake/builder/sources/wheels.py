@@ -1,7 +1,5 @@
 """Collect the wheels from which pip installs this Nodebake without a package index."""
 
-from __future__ import annotations
-
 import base64
 import csv
 import hashlib

@@ -1,7 +1,5 @@
 """Lock all Debian packages that a cluster needs, before any step uses one of them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import replace

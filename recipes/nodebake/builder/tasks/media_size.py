@@ -1,7 +1,5 @@
 """Recommend thin media before a build fills the disk with full media."""
 
-from __future__ import annotations
-
 from nodebake.builder.artifacts import payload
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.progress import amount, warning_line

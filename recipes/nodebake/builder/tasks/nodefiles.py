@@ -1,7 +1,5 @@
 """Render the node files of a machine, and check them together with its payload."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Prepare a build: check the secret store and the build folder, warn, and remove what killed builds left."""
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack
 from datetime import datetime

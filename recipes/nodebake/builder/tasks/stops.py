@@ -1,7 +1,5 @@
 """Stop a build at a loss, a leak or a certain failure that the operator has not acknowledged."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable

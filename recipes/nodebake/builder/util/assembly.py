@@ -5,8 +5,6 @@ allow no padding, so most ranges cannot be shared with the cache. They are share
 that has them at such a position. The bytes are the same on every file system.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterable, Iterator, Sequence

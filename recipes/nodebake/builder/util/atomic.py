@@ -1,7 +1,5 @@
 """Write files atomically: a file has either its old content or all of its new content."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

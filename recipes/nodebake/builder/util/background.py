@@ -1,7 +1,5 @@
 """Run functions in copies of this process, and keep their output until they have ended."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import pickle
@@ -12,17 +10,16 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import BinaryIO, Generic, NoReturn, TypeVar
+from typing import BinaryIO, NoReturn
 
 from nodebake.builder.util.workers import end_with_parent
 
-T = TypeVar("T")
 _STDOUT = 1
 _STDERR = 2
 
 
 @dataclass(frozen=True)
-class Ended(Generic[T]):
+class Ended[T]:
     """A function that has ended.
 
     Attributes:
@@ -52,7 +49,7 @@ class _Process:
     logs: Mapping[int, int]  # standard file descriptor -> the file in memory that replaces it
 
 
-class Background(Generic[T]):
+class Background[T]:
     """Forks one process for each function, which therefore has all that this process has computed so far.
 
     Use it within safe_interrupts(). That handler never interrupts the module multiprocessing, so this class uses none.

@@ -3,8 +3,6 @@
 Programs get only the PEM that `cryptography` writes, because each program tolerates different flaws in PEM.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import warnings
@@ -12,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -23,7 +21,6 @@ from cryptography.hazmat.primitives.serialization import Encoding, pkcs7, pkcs12
 from nodebake.builder.util import go_certificates, text_files
 from nodebake.builder.util.errors import BakeError, Location, os_errors
 
-_T = TypeVar("_T")
 _MAX_BYTES: Final = 4 * text_files.MIB
 _INVALID: Final = (ValueError, UnsupportedAlgorithm, x509.InvalidVersion)
 _BEGIN: Final = re.compile(r"-----BEGIN ([A-Z0-9 #]+)-----")
@@ -141,7 +138,7 @@ def _read(file: Path) -> bytes:
     return data
 
 
-def _first(data: bytes, *loaders: Callable[[bytes], _T]) -> _T | None:
+def _first[T](data: bytes, *loaders: Callable[[bytes], T]) -> T | None:
     """Return the result of the first loader that accepts the data, or None."""
     for load in loaders:
         with suppress(*_INVALID):
@@ -205,7 +202,7 @@ def _blocks(text: str, file: Path) -> Iterator[_Block]:
         position = end.end()
 
 
-def _pem_key(data: bytes, file: Path, kind: str, load: Callable[[bytes], _T], remedy: str) -> _T:
+def _pem_key[T](data: bytes, file: Path, kind: str, load: Callable[[bytes], T], remedy: str) -> T:
     blocks = list(_blocks(_text(data, file, f"a {kind}"), file))
     keys = [block for block in blocks if block.label.endswith(kind.upper())]
     if not keys:

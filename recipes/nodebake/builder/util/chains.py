@@ -1,7 +1,5 @@
 """Verify certificates from an operator's CA as a client would (RFC 5280)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """Write JSON without white space, so that the same data always gives the same bytes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """End Python code that computes for too long."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

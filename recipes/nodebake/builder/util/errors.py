@@ -1,7 +1,5 @@
 """Errors for users: they say what is wrong, where, and what to do."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Sequence

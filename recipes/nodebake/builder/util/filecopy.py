@@ -1,7 +1,5 @@
 """Copy bytes from one open file to another."""
 
-from __future__ import annotations
-
 import os
 from io import FileIO
 from typing import IO
@@ -36,7 +34,7 @@ def copy_range(source: IO[bytes] | FileIO, out: IO[bytes], length: int) -> None:
                 source_offset + copied,
                 out_offset + copied,
             )
-        except (OSError, AttributeError):
+        except OSError, AttributeError:
             break
         if not count:
             break

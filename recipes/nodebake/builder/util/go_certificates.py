@@ -4,8 +4,6 @@ containerd and Kubernetes skip such a certificate in a file of CAs, and a TLS ha
 The rules are those of x509.ParseCertificate in Go 1.27. A test compares them with Go itself.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from ipaddress import IPv6Network, ip_address

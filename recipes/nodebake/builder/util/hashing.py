@@ -3,8 +3,6 @@
 A file counts as unchanged while its inode, size, modification time and change time stay the same.
 """
 
-from __future__ import annotations
-
 import ctypes
 import hashlib
 import os

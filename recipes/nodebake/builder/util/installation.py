@@ -3,8 +3,6 @@
 A wheel installs only the package `nodebake`, which then also contains dodo.py, overlays/, docs/ and clusters/.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Handle Ctrl-C and SIGTERM at a safe moment."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Keep the links in a supplier's files from leading the build to the site's own files."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 
@@ -11,7 +9,7 @@ def stays_in(path: Path, folder: Path) -> bool:
     try:
         # Without strict, realpath() stops following links once the path is longer than PATH_MAX (CVE-2025-4517).
         return Path(os.path.realpath(path, strict=True)).is_relative_to(os.path.realpath(folder, strict=True))
-    except (OSError, RecursionError):
+    except OSError, RecursionError:
         return False
 
 

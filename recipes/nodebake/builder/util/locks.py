@@ -1,7 +1,5 @@
 """Lock files, which exclude other processes and other threads."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import sys

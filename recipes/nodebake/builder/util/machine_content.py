@@ -1,7 +1,5 @@
 """Prepare the content of a file for the machines, whichever editor has saved the file."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

@@ -4,8 +4,6 @@ Python's reader follows YAML 1.1, Go's reader YAML 1.2. A bare word needs quotes
 number or a boolean.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass

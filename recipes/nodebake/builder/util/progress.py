@@ -3,8 +3,6 @@
 The library rich draws the bars. It respects NO_COLOR.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 import time

@@ -1,7 +1,5 @@
 """Write values into configuration files so that every reader takes them as the same text."""
 
-from __future__ import annotations
-
 import json
 import re
 

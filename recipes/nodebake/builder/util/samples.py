@@ -1,7 +1,5 @@
 """Recognize the sample clusters. They are for trying Nodebake, so their keys need not survive."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 from typing import Final

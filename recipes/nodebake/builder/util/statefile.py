@@ -1,7 +1,5 @@
 """Store small values between builds, such as the source that each component came from."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -44,7 +42,7 @@ class StateFile:
             return self._snapshot
         try:
             return self.path.read_bytes()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return b"{}"
         except OSError as error:
             raise BakeError(

@@ -4,8 +4,6 @@ PyYAML's reader decodes all of them, YAML or not. It takes the encodings that ed
 or without a byte order mark, and UTF-16 with one. No message quotes a file's content, which may be secret.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Cluster files contain the names. If you rename or merge a kind, add its old name to FORMER_KINDS.
 """
 
-from __future__ import annotations
-
 from enum import Enum, StrEnum
 from typing import Final, NamedTuple
 

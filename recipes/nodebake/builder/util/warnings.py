@@ -1,7 +1,5 @@
 """Named warnings, which the operator can acknowledge."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field

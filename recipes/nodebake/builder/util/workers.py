@@ -1,7 +1,5 @@
 """Run a function in several processes, because a single Python process uses only one core."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal
@@ -9,11 +7,9 @@ from collections.abc import Callable
 from concurrent.futures import FIRST_COMPLETED, BrokenExecutor, Future, ProcessPoolExecutor, wait
 from multiprocessing import active_children, get_context
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from nodebake.builder.util.errors import BakeError
-
-T = TypeVar("T")
 
 _work: Callable[[str], object]
 
@@ -22,7 +18,7 @@ _PR_SET_PDEATHSIG = 1  # prctl(2)
 _AHEAD = 2  # names submitted for each process, so that none is idle
 
 
-class WorkerPool(Generic[T]):
+class WorkerPool[T]:
     """Calls work(name) for many names, in as many processes as there are cores.
 
     The first begin() forks the processes. `work` can therefore use all data that exists by then, and only names and

@@ -1,7 +1,5 @@
 """`nodebake status --cluster` joins the list of machines, their reports and their Nodes."""
 
-from __future__ import annotations
-
 import json
 from contextlib import nullcontext
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Test the agent's entry point: its commands, how it reports errors, --version and --debug."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import inspect

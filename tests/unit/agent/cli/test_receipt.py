@@ -1,7 +1,5 @@
 """`nodebake receipt` reports a base on which the next bundle can safely build, and never fails an update."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import nullcontext
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`nodebake retire`: its guards, its choice of disks, and both kinds of erasure. Files stand in for devices."""
 
-from __future__ import annotations
-
 import io
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Test the objects that an ISO or a withdrawn update may restrict, but not widen."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from dataclasses import replace

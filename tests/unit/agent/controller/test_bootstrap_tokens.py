@@ -1,7 +1,5 @@
 """Test the tokens of machines that are not in the inventory. test_controller.py uses a real API server."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 from nodebake.agent.controller.bootstrap_tokens import SECRET_PREFIX, SECRETS, CachedToken, TokenManager

@@ -1,7 +1,5 @@
 """Test which revisions of an administrator keep Helm from installing an entry, and when Helm may run."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A removed object stays if the garbage collector would delete data with it."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import Mock

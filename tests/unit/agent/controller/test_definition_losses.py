@@ -1,7 +1,5 @@
 """The comparison of definitions. An integration test checks the same schemas against the real API server."""
 
-from __future__ import annotations
-
 import pytest
 
 from nodebake.agent.controller.definition_losses import between

@@ -1,7 +1,5 @@
 """Test when objects may change, and that their credentials never go back."""
 
-from __future__ import annotations
-
 import json
 from contextlib import nullcontext
 from dataclasses import asdict, replace

@@ -1,7 +1,5 @@
 """Test what a new cluster withholds. tests/integration/test_first_start.py has the real programs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Test when Helm may run again after a hook has started, and what operators see of the hook's log."""
 
-from __future__ import annotations
-
 import base64
 from dataclasses import replace
 from unittest.mock import MagicMock, Mock

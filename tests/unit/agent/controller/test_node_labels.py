@@ -1,7 +1,5 @@
 """Test the Node labeller with an informer that is behind."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Test which machines the controller lists in the admission policy. test_limits_on_machine.py tests the policy."""
 
-from __future__ import annotations
-
 import json
 from unittest.mock import Mock
 

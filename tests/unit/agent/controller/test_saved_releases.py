@@ -1,7 +1,5 @@
 """Helm's records among saved objects may be a tenant's work."""
 
-from __future__ import annotations
-
 import base64
 import json
 from unittest.mock import Mock

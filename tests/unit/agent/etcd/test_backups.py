@@ -1,7 +1,5 @@
 """Test which backups are kept, and when `nodebake status` warns."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta

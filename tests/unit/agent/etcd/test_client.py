@@ -1,7 +1,5 @@
 """Read the metrics of an etcd member."""
 
-from __future__ import annotations
-
 import ssl
 from unittest.mock import patch
 

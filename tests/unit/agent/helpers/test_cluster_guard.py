@@ -1,7 +1,5 @@
 """Test that a machine does not work for another cluster than the one that it has joined."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

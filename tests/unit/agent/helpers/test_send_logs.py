@@ -1,7 +1,5 @@
 """The queue and the frames of the logs. tests/integration/test_send_logs.py sends them to a real collector."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Test that the agent's atomic write leaves either the old or the new file."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """Test the agent's log lines: their levels, their prefixes, and that untrusted text cannot forge a line."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """Only its own word accepts a risk."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

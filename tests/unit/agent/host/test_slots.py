@@ -1,7 +1,5 @@
 """Test the repair of the ESP with a real FAT image. Only mounting is replaced, because it needs root."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The end of a trial that has started with the options in the real grub.cfg."""
 
-from __future__ import annotations
-
 import re
 from contextlib import nullcontext
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Change the accounts of a folder with the real useradd, usermod and chpasswd."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from unittest.mock import Mock

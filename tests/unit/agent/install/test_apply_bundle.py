@@ -1,7 +1,5 @@
 """Test `nodebake apply BUNDLE` with the real activation. test_catch_up.py reads real bundles."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test which generations an installation takes, on a machine that reaches no control plane."""
 
-from __future__ import annotations
-
 import io
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Format image files with the real blkid and mkfs.ext4."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

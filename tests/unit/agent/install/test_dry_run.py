@@ -1,7 +1,5 @@
 """`nodebake apply --dry-run` only checks an artifact."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Test what a machine keeps of its generations, and how one agent starts another."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import time

@@ -1,7 +1,5 @@
 """First boot on a machine that no installer has checked, as with a disk image."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from unittest.mock import Mock

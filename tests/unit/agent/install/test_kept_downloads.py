@@ -1,7 +1,5 @@
 """Test which downloads a machine keeps after a dry run or an abort, and for how long."""
 
-from __future__ import annotations
-
 import os
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Install, change, remove and roll back the settings of a machine, from the build host's files."""
 
-from __future__ import annotations
-
 import ssl
 import subprocess
 from pathlib import Path

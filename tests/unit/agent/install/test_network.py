@@ -1,7 +1,5 @@
 """Change the network with a replacement of netplan, in which the VLAN 99 leads nowhere."""
 
-from __future__ import annotations
-
 import json
 from ipaddress import IPv4Address
 from typing import Any

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import grp
 import pwd
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Set root's password in a folder, with the real pwconv and chpasswd."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Run `nodebake address` and updates on a machine with a replacement of netplan."""
 
-from __future__ import annotations
-
 import json
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Any

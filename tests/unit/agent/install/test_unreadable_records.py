@@ -1,7 +1,5 @@
 """An unreadable record stops `nodebake apply` with a remedy that works, but it does not stop a rollback."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

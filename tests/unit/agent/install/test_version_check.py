@@ -1,7 +1,5 @@
 """Test that `nodebake apply` and `nodebake rollback` compare the versions of Kubernetes and etcd."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test the delays of the agent's retries, and how often a failure is logged."""
 
-from __future__ import annotations
-
 import logging
 import time
 

@@ -1,7 +1,5 @@
 """Issuing client certificates again and again must be cheap, and must follow a rotation of the CA."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 from unittest.mock import Mock

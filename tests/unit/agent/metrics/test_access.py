@@ -1,7 +1,5 @@
 """How long a decision about a token is valid."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 
 import pytest

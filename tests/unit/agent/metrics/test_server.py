@@ -1,7 +1,5 @@
 """The metrics server, with real TLS connections."""
 
-from __future__ import annotations
-
 import gzip
 import socket
 import ssl

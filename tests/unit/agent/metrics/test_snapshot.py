@@ -1,7 +1,5 @@
 """The files that root writes for the metrics server."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from cryptography import x509

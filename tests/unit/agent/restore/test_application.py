@@ -1,7 +1,5 @@
 """The decisions of `nodebake restore namespace` that need no cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from nodebake.agent.controller.inventory import title

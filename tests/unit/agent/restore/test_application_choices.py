@@ -1,7 +1,5 @@
 """When `nodebake restore namespace` lets the operator choose, and what it offers."""
 
-from __future__ import annotations
-
 import io
 from contextlib import nullcontext
 from unittest.mock import Mock

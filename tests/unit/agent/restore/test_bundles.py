@@ -1,7 +1,5 @@
 """Test that status reports bundles that have not reached the backup target, because a site's restore needs them."""
 
-from __future__ import annotations
-
 import errno
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test what the restore of a site announces and refuses."""
 
-from __future__ import annotations
-
 import io
 import re
 from dataclasses import replace

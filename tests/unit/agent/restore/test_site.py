@@ -1,7 +1,5 @@
 """Test how the restore of a site continues if the target has a gap, and what it leaves alone."""
 
-from __future__ import annotations
-
 import io
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Test which claims the restore of a site fills, and which it leaves to the operator."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock

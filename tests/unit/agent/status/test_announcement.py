@@ -1,7 +1,5 @@
 """A machine with its own Linux says on its console why a new cluster starts no application."""
 
-from __future__ import annotations
-
 from nodebake.agent.host.system import System
 from nodebake.agent.status import monitor
 from nodebake.protocol import paths

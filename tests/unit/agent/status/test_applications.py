@@ -1,7 +1,5 @@
 """The status of the cluster reports the applications that have nothing in the API server."""
 
-from __future__ import annotations
-
 import base64
 import json
 from datetime import UTC, datetime

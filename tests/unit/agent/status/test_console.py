@@ -1,7 +1,5 @@
 """Test the text above the login prompt with the real agetty, and the copy of first boot's output."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Status names the first certificate that a person has to renew."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

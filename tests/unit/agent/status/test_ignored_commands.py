@@ -1,7 +1,5 @@
 """Status names a backup command that a run would ignore."""
 
-from __future__ import annotations
-
 from nodebake.agent.host.system import System
 from nodebake.agent.status import copies
 from nodebake.agent.volumes.survey import Claim, Record

@@ -1,7 +1,5 @@
 """The cost of publishing the status for users with read-only access."""
 
-from __future__ import annotations
-
 from unittest.mock import MagicMock, Mock
 
 import pytest

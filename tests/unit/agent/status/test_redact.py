@@ -1,7 +1,5 @@
 """Test how the redactor learns this machine's secrets."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Status shows the target, the machine's position, and the argument for the next bundle."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from unittest.mock import Mock

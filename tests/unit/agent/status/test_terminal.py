@@ -1,7 +1,5 @@
 """The status fits a console of 80 by 24, and its problems never scroll away."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

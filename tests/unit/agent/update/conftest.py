@@ -1,7 +1,5 @@
 """Provide a worker and a control plane whose files are in a temporary folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import MagicMock, Mock
 

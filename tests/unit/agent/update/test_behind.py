@@ -1,7 +1,5 @@
 """Test when a control plane is behind, and which bundles it may install outside of a rollout."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

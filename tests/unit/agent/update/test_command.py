@@ -1,7 +1,5 @@
 """Test how `nodebake update BUNDLE` waits for the machines."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import asdict, replace
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Test the order of the steps that end a round."""
 
-from __future__ import annotations
-
 from unittest.mock import MagicMock, Mock
 
 import pytest

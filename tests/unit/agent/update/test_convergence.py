@@ -1,7 +1,5 @@
 """Test what one machine decides, from its files, the target and the cluster's bundles."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test the coordinator and the operator's commands, with the real ConfigMap code and a fake API server."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A rollback returns the data of claims only if asked, and pods get that data only with the earlier code."""
 
-from __future__ import annotations
-
 import io
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Test that the deadlines of a rollout count from the last progress, and that repeated work does not count."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Test drains with a fake API server. tests/integration/test_rollout.py uses the real one."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the decisions of the follower and the activation, on a worker whose files are in a temporary folder."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Test that an update or a rollback finds tags with new content, and replaces the pods that run other content."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Test two coordinators during steps that outlast the lease, with the real API client and a simulated clock."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

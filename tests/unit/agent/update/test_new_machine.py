@@ -1,7 +1,5 @@
 """Test what a newly installed machine takes from the cluster, and how long a worker holds back its kubelet."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """No Job of a withdrawn update gets the data that a rollback has returned."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """A plan names all risks that it can know, and asks once. Scripts may still give one answer in each line."""
 
-from __future__ import annotations
-
 import io
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Test updates of the operating system and `nodebake reboot` on one worker. Its boot loader and kernel are models."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import re

@@ -1,7 +1,5 @@
 """Test the commands that show a plan. Only a confirmed plan moves the target."""
 
-from __future__ import annotations
-
 import io
 import json
 import signal

@@ -1,7 +1,5 @@
 """Test how often the content service lets the workers of a large cluster report, and what it passes on."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

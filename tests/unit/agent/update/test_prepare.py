@@ -1,7 +1,5 @@
 """Test how a machine gets the blobs of an update."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence

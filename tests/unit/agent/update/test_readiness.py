@@ -1,7 +1,5 @@
 """Test how a rollout waits for the target's workloads."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test that tenants cannot stop the renewal of a node's credentials."""
 
-from __future__ import annotations
-
 import io
 import json
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Count the coordinator's requests in a cluster with 5,000 Nodes."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from typing import Any

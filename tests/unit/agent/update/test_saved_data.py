@@ -1,7 +1,5 @@
 """Only an application that has certainly left no data is installed from scratch without a decision."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Test which machines get assignments in a rollout."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, replace
 

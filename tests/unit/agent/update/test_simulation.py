@@ -1,7 +1,5 @@
 """Check the invariants of rollouts in random histories. To repeat a history that fails: simulate(SEED)"""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """An unreadable record stops an update, but no abort and no rollback."""
 
-from __future__ import annotations
-
 import json
 from contextlib import nullcontext
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """An update says at once that a pod's data is gone or held."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

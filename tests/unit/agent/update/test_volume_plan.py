@@ -1,7 +1,5 @@
 """An update keeps the data of the claims that it may change."""
 
-from __future__ import annotations
-
 import io
 import json
 import sys

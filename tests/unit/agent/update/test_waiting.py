@@ -1,7 +1,5 @@
 """Test that a machine waits as long as an update requires, and no longer."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Test that the way back stays at the last good generation, and that plans say so."""
 
-from __future__ import annotations
-
 import io
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The copies start once when an update has finished."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

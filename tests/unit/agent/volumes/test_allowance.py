@@ -1,7 +1,5 @@
 """The room that a copy may take on a nearly full disk."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Check archives while they stream."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import tarfile

@@ -1,7 +1,5 @@
 """The two ends of the control channel, when the other end is gone, silent or compromised."""
 
-from __future__ import annotations
-
 import itertools
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """When a restore may stop the pods of a claim."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """The pause that a pod's probes and its namespace allow."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Decide which copies of claims, and which moments of namespaces, stay."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any

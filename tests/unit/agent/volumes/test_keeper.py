@@ -1,7 +1,5 @@
 """The clones from before an update, on real ext4 and XFS disks, with real writers in real control groups."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

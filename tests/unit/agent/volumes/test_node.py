@@ -1,7 +1,5 @@
 """Run a program on a node that hangs, or that is compromised."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import cast

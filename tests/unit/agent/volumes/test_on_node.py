@@ -1,7 +1,5 @@
 """Holding and replacing a volume's directory, with real mounts. `mount --bind` stands for the kubelet."""
 
-from __future__ import annotations
-
 import errno
 import io
 import itertools

@@ -1,7 +1,5 @@
 """The sandbox of restic, with a shell in its place."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

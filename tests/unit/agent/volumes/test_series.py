@@ -1,7 +1,5 @@
 """Which copies of one name belong together, and when only the operator can choose among them."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

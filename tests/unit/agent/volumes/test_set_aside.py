@@ -1,7 +1,5 @@
 """The data of deleted claims on a node: the provisioner's real script, and a small disk of its own."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

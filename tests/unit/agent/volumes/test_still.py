@@ -1,7 +1,5 @@
 """Still images of volumes on real ext4 and XFS disks, with real writers in real control groups."""
 
-from __future__ import annotations
-
 import json
 import logging
 import mmap

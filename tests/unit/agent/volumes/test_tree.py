@@ -1,7 +1,5 @@
 """Packing with the real GNU tar, and unpacking of hostile archives."""
 
-from __future__ import annotations
-
 import io
 import os
 import stat

@@ -1,7 +1,5 @@
 """The objects of the add-ons. tests/lab/test_addons.py runs them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The keys of the add-ons: defaults, and errors with their places."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

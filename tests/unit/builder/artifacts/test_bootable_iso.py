@@ -1,7 +1,5 @@
 """Read a bootable ISO with other programs, as a CD and as a USB stick."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Extra packages: their entries in the cluster file, their files, and the warnings about their scripts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A cluster chooses between Debian's kernels."""
 
-from __future__ import annotations
-
 import pytest
 
 from nodebake.builder.artifacts.operating_system import image

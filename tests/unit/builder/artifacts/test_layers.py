@@ -1,7 +1,5 @@
 """Test layers and their cache, with a script in place of mksquashfs."""
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import tarfile

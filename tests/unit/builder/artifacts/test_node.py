@@ -1,7 +1,5 @@
 """Test the node files: the part of an artifact that belongs to one machine."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from dataclasses import replace

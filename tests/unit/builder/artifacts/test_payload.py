@@ -1,7 +1,5 @@
 """Test the payload: the part of an artifact that all machines of one role share."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

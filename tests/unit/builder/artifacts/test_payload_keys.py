@@ -1,7 +1,5 @@
 """Change every key of the cluster file in turn. Only keys that choose programs or images may change a payload."""
 
-from __future__ import annotations
-
 import copy
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The bill of materials satisfies CycloneDX's schema, and describes each fetched file."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

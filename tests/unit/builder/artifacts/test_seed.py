@@ -1,7 +1,5 @@
 """Test the NoCloud ISO with cloud-init and with programs that read ISO images."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

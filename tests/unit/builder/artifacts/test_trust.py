@@ -1,7 +1,5 @@
 """An operating system that trusts a cluster's key refuses installation media that another key signed."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

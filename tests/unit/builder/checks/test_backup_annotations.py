@@ -1,7 +1,5 @@
 """The build refuses the annotations of a Namespace that the machines could not read."""
 
-from __future__ import annotations
-
 import pytest
 
 from nodebake.builder.checks import backup_annotations

@@ -1,7 +1,5 @@
 """The build refuses a backup command that the cluster would ignore."""
 
-from __future__ import annotations
-
 import pytest
 
 from nodebake.builder.checks import backup_commands

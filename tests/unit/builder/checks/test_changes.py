@@ -1,7 +1,5 @@
 """Reject changes that a running cluster cannot apply, with their location and a remedy."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The closure check accepts complete artifacts, and finds every kind of missing part in payloads and node files."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import replace

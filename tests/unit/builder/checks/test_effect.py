@@ -1,7 +1,5 @@
 """Warnings about the operator's objects that have no effect in the cluster."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

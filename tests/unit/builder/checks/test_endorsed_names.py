@@ -1,7 +1,5 @@
 """A worker's name is compared with an endorsement's name constraints as clients compare it (RFC 5280, 4.2.1.10)."""
 
-from __future__ import annotations
-
 import pytest
 from cryptography import x509
 

@@ -1,7 +1,5 @@
 """Secrets that are written out are found, and references to secrets are not."""
 
-from __future__ import annotations
-
 import base64
 import re
 import tarfile

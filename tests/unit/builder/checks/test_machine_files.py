@@ -1,7 +1,5 @@
 """The operator's files for machines: their text, their mode, and the checks that need no program of the machines."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 

@@ -1,7 +1,5 @@
 """Images of containers are required. Other texts are guesses, which never fail a build."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Warnings about names that lead nowhere, and silence about the objects that controllers create."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Default namespaces, and the errors for missing Namespaces, missing definitions and Helm's hooks."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Check that artifacts contain exactly the secrets that the audit table lists, and that others fail the build."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """The secret scan finds known secrets in every encoding, and unknown secrets by their format."""
 
-from __future__ import annotations
-
 import base64
 import gzip
 import json

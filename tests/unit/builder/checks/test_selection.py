@@ -1,7 +1,5 @@
 """An edited object selects the objects whose verdict it can change, and what they need."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

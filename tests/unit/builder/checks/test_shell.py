@@ -1,7 +1,5 @@
 """Test how the closure check finds the programs that a shell script calls."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """The taints of control planes change only by the operator's choice, and plans name them."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Warnings about the claims that no backup covers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

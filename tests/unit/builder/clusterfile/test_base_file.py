@@ -1,7 +1,5 @@
 """A cluster file is merged with its base file, and each value keeps its own file."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Every key that names a certificate or a key takes the files that CAs, Windows and editors write."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """The entries of helmCharts, and what they change in the artifacts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

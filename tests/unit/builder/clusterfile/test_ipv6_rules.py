@@ -1,7 +1,5 @@
 """Read, break and change the cluster file of the how-to for dual stack."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from ipaddress import IPv6Address
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The settings of a machine's operating system in the cluster file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The entries of extraObjects: files and folders, with or without a default namespace."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import jsonschema

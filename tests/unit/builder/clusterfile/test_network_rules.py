@@ -1,7 +1,5 @@
 """Routes and extra networks, from the cluster file to netplan."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The operator's certificate for the API: its checks, who gets its key, and who watches its dates."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Errors in the YAML and in single values of the cluster file: their messages, places and remedies."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 from ipaddress import IPv4Network

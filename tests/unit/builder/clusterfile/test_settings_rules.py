@@ -1,7 +1,5 @@
 """Upstream's settings in the cluster file: their way into the machines' files, and the rules that need no program."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A site address, from the cluster file to the files of the machines and of the administrators."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

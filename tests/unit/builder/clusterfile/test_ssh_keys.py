@@ -1,7 +1,5 @@
 """Public SSH keys from OpenSSH, PuTTY and authorized_keys."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import textwrap

@@ -1,7 +1,5 @@
 """Rules between the keys of a cluster file, and defaults. Any invalid file must raise a BakeError."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

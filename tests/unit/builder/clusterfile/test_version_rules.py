@@ -1,7 +1,5 @@
 """The key `versions`, and the warnings about the versions of components."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Read the requested tasks from the command line, and return files after sudo."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`doit diff` names Kubernetes objects, not the files that contain them."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

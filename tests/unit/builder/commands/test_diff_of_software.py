@@ -1,7 +1,5 @@
 """`doit diff` names the parts that only a build reveals, and then never says that nothing changes."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

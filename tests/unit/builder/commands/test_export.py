@@ -1,7 +1,5 @@
 """`doit export` and `doit import`, with one small download. integration/test_air_gap.py has a whole cluster."""
 
-from __future__ import annotations
-
 import io
 import subprocess
 import tarfile

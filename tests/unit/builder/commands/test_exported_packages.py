@@ -1,7 +1,5 @@
 """An export has the Debian packages for the changes that "Build inside the air gap" allows without a new export."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path

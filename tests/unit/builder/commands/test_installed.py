@@ -1,7 +1,5 @@
 """`doit info` and `doit diff` for sites that have a history and receipts."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """`doit new`: the files of a site, from arguments or from answers."""
 
-from __future__ import annotations
-
 import io
 import re
 from datetime import UTC, datetime

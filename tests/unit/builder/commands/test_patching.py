@@ -1,7 +1,5 @@
 """Find and obtain other versions of components at upstream's release hosts, on a build host without Go."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The arguments, the throwaway build and the output of `doit rehearse`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """`doit rekey` keeps the kubeconfig that starts the update."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The output of `doit info` and the summary of a build, for a cluster that is not built completely."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The console password on the build host: what `doit reveal` prints, what machines get, and what plans say."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Commands for a directory of sites. integration/test_many_sites.py builds their artifacts."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

@@ -1,7 +1,5 @@
 """The table of commands reads each form of a command line."""
 
-from __future__ import annotations
-
 import shlex
 
 import pytest

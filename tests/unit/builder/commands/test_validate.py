@@ -1,7 +1,5 @@
 """`doit validate` finds mistakes without secrets, and says what it could not check."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Certificates, checked by openssl and with real TLS handshakes between every client and server."""
 
-from __future__ import annotations
-
 import base64
 import itertools
 import os

@@ -1,7 +1,5 @@
 """The console passwords, judged by the system's crypt(3)."""
 
-from __future__ import annotations
-
 import re
 
 from nodebake.builder.credentials import console_passwords

@@ -1,7 +1,5 @@
 """The encrypted secret store: who can decrypt it, and what happens to files when a process is killed."""
 
-from __future__ import annotations
-
 import io
 import os
 import pty

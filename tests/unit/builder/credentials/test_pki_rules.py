@@ -1,7 +1,5 @@
 """Check certificates with pkilint, by the rules of RFC 5280: baked ones, and those that control planes issue."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import fields, replace

@@ -1,7 +1,5 @@
 """Updates keep the leaf certificates valid, and change nothing else about them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test that machines of two consecutive rounds of a key rotation accept each other."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise, permutations

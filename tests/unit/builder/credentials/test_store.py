@@ -1,7 +1,5 @@
 """The secret store: secrets are generated once, completely or not at all, and only the owner can read them."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

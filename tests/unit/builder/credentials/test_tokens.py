@@ -1,7 +1,5 @@
 """Bootstrap tokens: one per kubelet, valid until installBy."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """A damaged or oversized chart is refused before Helm gets its skeleton."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """cpio archives, read by libarchive."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Pack chart directories. integration/test_chart_checks.py compares the result with Helm's."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

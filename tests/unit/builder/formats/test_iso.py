@@ -1,7 +1,5 @@
 """The partition table of a bootable ISO."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Manifests are read as kubectl reads them: each test compares with the real kubectl, or with its documented rules."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

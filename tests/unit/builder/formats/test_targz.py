@@ -1,7 +1,5 @@
 """Tarballs as other programs see them, always the same bytes, whole or not there."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

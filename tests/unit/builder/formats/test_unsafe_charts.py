@@ -1,7 +1,5 @@
 """Links and schemas in a packaged chart, and in its packaged subcharts."""
 
-from __future__ import annotations
-
 import io
 import tarfile
 

@@ -1,7 +1,5 @@
 """The parts of `doit lab` that need no machine: kubeconfig, progress, relay, and the list of machines."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The kernel enforces the device filter of a rehearsal."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import stat

@@ -1,7 +1,5 @@
 """The requests to a running lab, and their errors. The machines are stand-ins, because containers need root."""
 
-from __future__ import annotations
-
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace

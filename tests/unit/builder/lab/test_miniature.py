@@ -1,7 +1,5 @@
 """The cluster of a rehearsal is small, fits into containers, and otherwise equals the site."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

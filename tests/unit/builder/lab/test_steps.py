@@ -1,7 +1,5 @@
 """A rehearsal leaves a rollout only if the rollout waits in vain, and judges only what a step has reached."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """A rehearsal tells mistakes from the lab's limits, and ends neither too early nor too late."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The URLs from which machines with thin media download their payload."""
 
-from __future__ import annotations
-
 import pytest
 
 from nodebake.builder.model import distribution

@@ -1,7 +1,5 @@
 """Test the key kubernetes.version, and what follows from its minor version."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the memory that nodes reserve to enforce network policies, and the warnings if it is too small."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from datetime import UTC, datetime

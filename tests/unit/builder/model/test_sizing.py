@@ -1,7 +1,5 @@
 """Settings that depend on the number of workers: their values, in rendered files and in the documentation."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from dataclasses import replace

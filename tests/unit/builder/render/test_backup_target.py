@@ -1,7 +1,5 @@
 """The backup target, from the cluster file to the node files."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock

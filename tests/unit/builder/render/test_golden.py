@@ -4,8 +4,6 @@ A change of a template shows there what changes on the machines.
 To accept it: pytest --update-golden tests/unit/builder/render
 """
 
-from __future__ import annotations
-
 import difflib
 import shutil
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The objects and node files of monitoring.namespace, and the sample rules for Prometheus."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

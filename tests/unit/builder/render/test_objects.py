@@ -1,7 +1,5 @@
 """Cluster objects: valid for Kubernetes, and what each choice of the cluster file makes of them."""
 
-from __future__ import annotations
-
 import base64
 import re
 import socket

@@ -1,7 +1,5 @@
 """Exports give the same objects as clean manifests, and a warning names whatever the cluster does not get."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

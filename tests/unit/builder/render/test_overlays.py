@@ -1,7 +1,5 @@
 """Trees of files: paths, modes, links, templates and their filters."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import tomllib

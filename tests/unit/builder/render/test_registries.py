@@ -1,7 +1,5 @@
 """Test the order in which nodes ask the control planes for images, and the registries' CA files."""
 
-from __future__ import annotations
-
 import tomllib
 from datetime import UTC, datetime
 from pathlib import Path

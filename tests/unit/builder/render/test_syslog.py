@@ -1,7 +1,5 @@
 """The effects of monitoring.syslog on the build."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

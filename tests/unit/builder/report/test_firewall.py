@@ -1,7 +1,5 @@
 """The report's firewall rules agree with the machines' configuration and the agent."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from ipaddress import IPv4Address

@@ -1,7 +1,5 @@
 """The report says what the artifacts contain, and reveals no secret."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A renewal is a generation that revokes nothing, and the build says what a person has to do."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 

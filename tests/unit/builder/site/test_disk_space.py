@@ -1,7 +1,5 @@
 """The disk space that the summary prints and the installer requires."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A rehearsal finds the earlier state of a site in a real Git repository, or in a copy."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

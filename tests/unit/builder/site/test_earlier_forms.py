@@ -1,7 +1,5 @@
 """The secret store keeps what a cluster may still run of releases and extraObjects, and no more."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

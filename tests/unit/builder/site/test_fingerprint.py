@@ -1,7 +1,5 @@
 """Fingerprints change whenever artifacts have to be built again."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, timedelta
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network

@@ -1,7 +1,5 @@
 """Each test forges a receipt that claims a generation which never reached the site. No guard may become weaker."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

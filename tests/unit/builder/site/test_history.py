@@ -1,7 +1,5 @@
 """Each change is one generation in a signed history, from which bundles and guards take what may be installed."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """An update comes with ISOs only for new machines, and for those whose old ISO may no longer work."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The files beside a cluster file: the lock file has pins, and the ID says which cluster exists."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The cluster's ID and history vouch for the secret store and the build folder."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

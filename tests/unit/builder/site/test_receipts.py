@@ -1,7 +1,5 @@
 """A receipt sets the base of the next bundle. A bad one costs a trip at most."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from itertools import permutations
 from pathlib import Path

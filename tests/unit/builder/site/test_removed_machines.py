@@ -1,7 +1,5 @@
 """The API servers' files name each kubelet that the history has removed."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

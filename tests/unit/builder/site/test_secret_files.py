@@ -1,7 +1,5 @@
 """No secret gets into the operator's repository, or into the log of a pipeline."""
 
-from __future__ import annotations
-
 import subprocess
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The link from a site to the user's download cache."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The history names the Nodebake that built a site. Plans show that version, and an older Nodebake stops."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import patch

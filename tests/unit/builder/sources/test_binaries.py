@@ -1,7 +1,5 @@
 """Test components and their two sources, the choices stored for a cluster, and real builds of a small Go module."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os
@@ -568,7 +566,8 @@ def test_a_changed_source_is_reported_and_stored(tmp_path: Path, module: Path, g
 
 
 @pytest.mark.parametrize(
-    ("earlier", "remedy"), [("go1.27.0", "build with go1.27.0"), ("go1.26.8", "use the build host that has the earlier")]
+    ("earlier", "remedy"),
+    [("go1.27.0", "build with go1.27.0"), ("go1.26.8", "use the build host that has the earlier")],
 )
 def test_another_toolchain_changes_files_only_on_request(tmp_path, module, go, earlier, remedy):
     component = tool("0" * 64)

@@ -1,7 +1,5 @@
 """Test when the cache remembers the digest of a file from one run to the next, and when it reads the file again."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import time

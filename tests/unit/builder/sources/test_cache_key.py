@@ -1,7 +1,5 @@
 """The key that authenticates the cache's records is private, and later runs find it again."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from pathlib import Path

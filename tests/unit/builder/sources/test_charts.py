@@ -1,7 +1,5 @@
 """Charts and tagged images are downloaded once, and then follow the lock file. A folder mirrors their servers."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Download versions that Nodebake does not pin from a local server: upstream's checksum first, then the lock file."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from dataclasses import replace

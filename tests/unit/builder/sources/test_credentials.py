@@ -1,7 +1,5 @@
 """Test where the build host finds a login, and that only the login's own host gets it, over TLS."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Sources and licences are read from packages that dpkg-deb has built."""
 
-from __future__ import annotations
-
 import hashlib
 import subprocess
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The default version of a component depends on its source."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Test downloads from real servers that misbehave, the cache, and the choices stored for a cluster."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

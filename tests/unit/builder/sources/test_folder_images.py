@@ -1,7 +1,5 @@
 """Follow a directory from the cluster file to the parts of a payload."""
 
-from __future__ import annotations
-
 import json
 import os
 import tarfile

@@ -1,7 +1,5 @@
 """Build hosts that lack something, or that are containers."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

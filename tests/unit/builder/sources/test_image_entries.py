@@ -1,7 +1,5 @@
 """Follow lists, directories of archives and image layouts from the cluster file to the images of a payload."""
 
-from __future__ import annotations
-
 import json
 import lzma
 

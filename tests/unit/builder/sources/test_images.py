@@ -1,7 +1,5 @@
 """Test the image archives that Nodebake writes and checks, and the configuration of registries on the machines."""
 
-from __future__ import annotations
-
 import base64
 import gzip
 import hashlib

@@ -1,7 +1,5 @@
 """A chart's registry is contacted only if it is public, or if the operator has named it."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Follow references from the cluster file to the build's images. A directory mirrors the registries."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Test registries that redirect to another registry, and registries that limit the rate of downloads."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Test upstream's releases of the real components, and when a build may do without them."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

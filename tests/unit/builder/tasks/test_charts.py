@@ -1,7 +1,5 @@
 """The check of objects and charts runs only if its inputs change, and earlier steps survive malformed objects."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The build host's download settings reach no machine, and a machine's password needs an explicit key."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the advice that a build gives before it writes huge full media."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A step runs again if the site's files describe other outputs, for example after `git checkout`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A task counts as finished only after its outputs are on the disk."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A loss, a leak or a certain failure stops a build until the cluster file acknowledges it."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from dataclasses import replace

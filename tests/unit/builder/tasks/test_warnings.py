@@ -1,7 +1,5 @@
 """Warnings are printed once, kept for steps that are up to date, and acknowledged by name."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The work for one worker must not grow with the cluster. Otherwise a build takes quadratic time."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Large files are written from ranges of other files, hashed meanwhile, and share blocks where they can."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

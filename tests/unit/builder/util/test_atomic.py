@@ -1,7 +1,5 @@
 """A file has either its old content or all of its new content."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Errors of the operating system as errors for users."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Hashing: once per run, and again when a file is no longer the same."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from pathlib import Path

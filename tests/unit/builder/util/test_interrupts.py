@@ -1,7 +1,5 @@
 """SIGINT and SIGTERM at any moment."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

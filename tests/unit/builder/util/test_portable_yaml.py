@@ -1,7 +1,5 @@
 """YAML as it is written for machines: the same to every reader, and the same bytes from every build host."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

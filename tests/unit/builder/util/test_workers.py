@@ -1,7 +1,5 @@
 """Processes that do work of one kind side by side."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """MetalLB in layer 2 mode: each LoadBalancer Service gets an address, and one node answers ARP requests for it."""
 
-from __future__ import annotations
-
 import json
 
 from nodebake.builder.addons import parts

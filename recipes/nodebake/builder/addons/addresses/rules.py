@@ -1,7 +1,5 @@
 """Check that the addresses for Services are unused, and in a network of the nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import IPv4Address

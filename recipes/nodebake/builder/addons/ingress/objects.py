@@ -1,7 +1,5 @@
 """Traefik as the controller for Ingress and the Gateway API, behind one LoadBalancer Service."""
 
-from __future__ import annotations
-
 from math import ceil
 
 from nodebake.builder.addons import parts

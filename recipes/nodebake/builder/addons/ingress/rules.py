@@ -1,7 +1,5 @@
 """Check that the ingress controller gets an address."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from nodebake.builder.addons.addon import Declaration

@@ -1,7 +1,5 @@
 """metrics-server, for `kubectl top` and autoscaling. It verifies the kubelets, and the API servers verify it."""
 
-from __future__ import annotations
-
 import base64
 from math import ceil
 

@@ -3,8 +3,6 @@
 recipes/nodebake/agent/helpers/policy_token.py explains how the service authenticates.
 """
 
-from __future__ import annotations
-
 from nodebake.builder.addons import parts
 from nodebake.builder.addons.parts import NODES, Inputs
 from nodebake.builder.model.resources import RBAC, grant, rule

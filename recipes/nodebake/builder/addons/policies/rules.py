@@ -1,7 +1,5 @@
 """Check that the nodes can enforce network policies."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

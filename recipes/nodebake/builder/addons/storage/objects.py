@@ -1,7 +1,5 @@
 """local-path-provisioner and the default StorageClass. A volume is a folder on the node of its first pod."""
 
-from __future__ import annotations
-
 import json
 
 from nodebake.builder.addons import parts

@@ -1,7 +1,5 @@
 """Check that the add-on's StorageClass and folder have no other use."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import PurePosixPath
 

@@ -1,7 +1,5 @@
 """Build what starts the image: the initrd, and the boot loaders that Debian has signed for Secure Boot."""
 
-from __future__ import annotations
-
 import lzma
 import re
 from collections.abc import Iterator

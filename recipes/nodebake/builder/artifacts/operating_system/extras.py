@@ -3,8 +3,6 @@
 The scripts are only searched for well-known commands. Their conditions are ignored, and nothing in them runs.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path

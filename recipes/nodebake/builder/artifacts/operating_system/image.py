@@ -1,7 +1,5 @@
 """Obtain the operating system image. It depends on no cluster, and is built once for each set of packages."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable, Mapping, Sequence

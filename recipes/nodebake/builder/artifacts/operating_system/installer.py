@@ -1,7 +1,5 @@
 """Pack the installer for installation media. It is not in the image, so that its changes restart no machine."""
 
-from __future__ import annotations
-
 from functools import cache
 
 from nodebake.builder.formats import cpio

@@ -1,7 +1,5 @@
 """Collect the files that make an ISO bootable, and write boot.iso, which machines with thin media share."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

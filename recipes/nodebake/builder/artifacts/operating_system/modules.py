@@ -1,7 +1,5 @@
 """Check the kernel modules of extra packages, and put back the modules that the image normally leaves out."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from pathlib import Path

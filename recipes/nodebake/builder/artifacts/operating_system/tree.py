@@ -1,7 +1,5 @@
 """Turn Debian packages into a root file system, as an ordinary user. No program of these packages runs."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Find the files that the operator adds with operatingSystem.files or to overlays, and run all checks on them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from functools import cache

@@ -1,7 +1,5 @@
 """Let the real containerd load its configuration with the operator's drop-ins, without starting the daemon."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Let Debian's systemd, udev, sudo and sshd check their files. They start no service."""
 
-from __future__ import annotations
-
 import glob
 import re
 from collections.abc import Collection, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The result of checking a file."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from nodebake.builder.util.warning_kinds import Kind

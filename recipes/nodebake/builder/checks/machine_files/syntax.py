@@ -1,7 +1,5 @@
 """Check files without the machines' programs: the syntax of TOML, JSON, YAML and shell, and what units start."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib
@@ -43,9 +41,9 @@ def of_data(path: str, data: bytes) -> Iterator[Objection]:
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
         yield Objection(path, mark.line + 1 if mark else None, f"cannot parse this YAML file: {error.problem}")
-    except (UnicodeDecodeError, yaml.YAMLError):
+    except UnicodeDecodeError, yaml.YAMLError:
         yield Objection(path, None, "cannot parse this file: it is not UTF-8 text", "Save the file as UTF-8.")
-    except (RecursionError, ValueError):
+    except RecursionError, ValueError:
         yield Objection(path, None, "cannot parse this file: a value is too deeply nested or too long")
 
 

@@ -1,7 +1,5 @@
 """Find the Services, Ingresses and claims of a running cluster that lead nowhere. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from nodebake.builder.addons.storage.objects import STORAGE_CLASS

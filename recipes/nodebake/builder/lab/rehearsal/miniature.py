@@ -1,7 +1,5 @@
 """Derive the smallest cluster that containers can run, and that has a place for a site's workloads. No I/O."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Hashable
 from dataclasses import replace

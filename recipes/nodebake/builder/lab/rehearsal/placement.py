@@ -4,8 +4,6 @@ Only a machine's name, the labels of the cluster file and those that only Nodeba
 and controllers add others, for example for a GPU.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

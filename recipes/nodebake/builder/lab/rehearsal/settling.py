@@ -1,7 +1,5 @@
 """Decide when the workloads of a rehearsal have settled. Times are seconds of any one clock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from nodebake.builder.lab.rehearsal.verdicts import Status, Verdict

@@ -3,8 +3,6 @@
 Unlike `doit lab`, a rehearsal has no route from the host. So the host or another lab may use the same addresses.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The steps of a rehearsal: installation, update and rollback. Each step ends with the same checks."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Sequence

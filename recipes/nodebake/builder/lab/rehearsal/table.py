@@ -1,7 +1,5 @@
 """Show the rows of all steps of a rehearsal in one table, and decide whether the rehearsal has failed. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Judge the workloads, releases and objects of a rehearsal at one moment. No I/O."""
 
-from __future__ import annotations
-
 import base64
 import gzip
 import json

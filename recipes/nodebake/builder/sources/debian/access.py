@@ -1,7 +1,5 @@
 """Give apt the build host's proxy, CAs and logins: apt-transport-https(1) and apt_auth.conf(5)."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterable

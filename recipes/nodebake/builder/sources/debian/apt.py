@@ -5,8 +5,6 @@ uses only the mirrors and the settings to reach them (proxies, certificates, tim
 so that these settings apply.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Read from Debian packages which sources they were built from, and under which licences."""
 
-from __future__ import annotations
-
 import hashlib
 import lzma
 import re

@@ -1,7 +1,5 @@
 """Find the build host's Debian mirrors or Debian's default mirror, and the settings to reach them."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

@@ -4,8 +4,6 @@ The lock file holds the name, version and SHA-256 of each package. Each build ho
 signed index. After that, apt only runs if the cache lacks a package. Only versions.py replaces locked versions.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterable, Iterator, Sequence
@@ -106,7 +104,7 @@ def reading(choices: StateFile) -> Iterator[None]:
     """Raise BakeError if the block finds that the lock file's Debian packages have the wrong structure."""
     try:
         yield
-    except (TypeError, LookupError, AttributeError):
+    except TypeError, LookupError, AttributeError:
         problem = "cannot use the lock file: an entry for Debian's packages is malformed"
         raise BakeError(problem, where=choices.path, remedy="restore the file from version control") from None
 

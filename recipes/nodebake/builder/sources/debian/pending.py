@@ -1,7 +1,5 @@
 """Find Debian's updates of the locked packages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

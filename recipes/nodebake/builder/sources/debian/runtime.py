@@ -5,8 +5,6 @@ installed on the machine. They are extracted once and kept in the cache as a tar
 absolute path of the loader, which is below the mount point of their layer.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

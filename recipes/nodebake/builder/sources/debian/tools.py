@@ -1,7 +1,5 @@
 """Run programs of unpacked Debian packages. The build host needs none of them, and their versions are locked."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from dataclasses import dataclass

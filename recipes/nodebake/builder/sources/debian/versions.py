@@ -1,7 +1,5 @@
 """Choose one set of Debian versions for each architecture. The operating system and all payloads share that set."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any

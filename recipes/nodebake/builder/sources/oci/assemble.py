@@ -1,7 +1,5 @@
 """Assemble images from blobs. Each blob is one file in the cache, so images and their versions share equal layers."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

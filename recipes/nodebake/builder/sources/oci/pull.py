@@ -1,7 +1,5 @@
 """Pull container images and other OCI artifacts by digest."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import sys

@@ -3,13 +3,11 @@
 No Python library is suitable: neither oras (0.2.43) nor python-dxf (12.1.1) can resume an interrupted transfer.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 from urllib.parse import urlsplit
 
 from nodebake.builder.sources.build_host import BuildHost
@@ -36,7 +34,6 @@ _TYPES = (
 )
 _ACCEPT = {"Accept": ", ".join(_TYPES)}
 _MAX_PAGES = 50
-Result = TypeVar("Result")
 
 
 class Registry:
@@ -119,7 +116,7 @@ class Registry:
             )
         )
 
-    def _authorize(self, send: Callable[[dict[str, str]], Result]) -> Result:
+    def _authorize[Result](self, send: Callable[[dict[str, str]], Result]) -> Result:
         """Call send() with the Authorization header. If the registry requires a login, log in and call it again.
 
         A long download can outlast any number of tokens, so only logins without progress are limited.
@@ -226,7 +223,7 @@ class Registry:
             token = document.get("token") or document["access_token"]
             if not re.fullmatch(r"[!-~]+", token):  # a token with a line break could add headers to later requests
                 raise ValueError
-        except (ValueError, KeyError, AttributeError, TypeError):
+        except ValueError, KeyError, AttributeError, TypeError:
             host = urlsplit(service).netloc
             raise NotServed(f"cannot {action}: the response from {host} contains none", where=service) from None
         return f"Bearer {token}"

@@ -5,8 +5,6 @@ the tag sha256-HEX.sig. The newer one is a bundle among the image's referrers. I
 the cluster's, clients read the referrers from an index with the tag sha256-HEX.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

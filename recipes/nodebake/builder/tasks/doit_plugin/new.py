@@ -1,7 +1,5 @@
 """The wheel's entry point, through which `doit new` works outside a site."""
 
-from __future__ import annotations
-
 from typing import NoReturn
 
 from doit.cmd_base import Command

@@ -1,7 +1,5 @@
 """Run the tasks of a build, and report their progress."""
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 from collections.abc import Mapping, Sequence

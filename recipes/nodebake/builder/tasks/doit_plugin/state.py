@@ -1,7 +1,5 @@
 """Store which tasks are up to date, and detect changed files."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

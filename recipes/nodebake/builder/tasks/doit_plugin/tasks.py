@@ -1,12 +1,10 @@
 """Create doit's tasks from the steps of a build."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from doit.exceptions import TaskFailed
 
@@ -20,11 +18,10 @@ from nodebake.builder.util.warnings import BakeWarning
 
 Task = dict[str, Any]
 Tasks = Iterator[Task]
-Key = TypeVar("Key")
 PARALLEL: dict[str, str] = {}  # the `meta` of tasks that may run in parallel; compared by identity
 
 
-def tasks(
+def tasks[Key](
     step: Step[Key], *, needs: Sequence[Step[Any]] = (), after: Sequence[str] = (), keys: Iterable[Key] | None = None
 ) -> Tasks:
     """Yield one doit task for each key of a step.
@@ -59,7 +56,7 @@ def _task(step: Step[Any], key: Any, needs: Sequence[Step[Any]], after: Sequence
     }
 
 
-def _run(step: Step[Key], key: Key) -> dict[str, str]:
+def _run[Key](step: Step[Key], key: Key) -> dict[str, str]:
     """Run a step. Return its receipt, and its warnings for the builds that find the step up to date."""
     warnings = step.build.host.progress.warning_log.entries
     earlier = len(warnings)
@@ -68,7 +65,7 @@ def _run(step: Step[Key], key: Key) -> dict[str, str]:
 
 
 @cache  # thousands of machines need the same payload
-def _first_output(step: Step[Key], key: Key) -> Path:
+def _first_output[Key](step: Step[Key], key: Key) -> Path:
     return step.outputs(key)[0]
 
 

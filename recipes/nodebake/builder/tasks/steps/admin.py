@@ -1,7 +1,5 @@
 """Steps that write the files for administrators and for editors."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The step that writes the media from which machines with thin seeds start."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path

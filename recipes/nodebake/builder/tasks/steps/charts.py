@@ -1,7 +1,5 @@
 """The step that downloads helmCharts, and checks them and extraObjects with the real programs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Steps that compare what the cluster needs with what the build has obtained. They write nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import cache
 

@@ -1,7 +1,5 @@
 """The step that builds disk images."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

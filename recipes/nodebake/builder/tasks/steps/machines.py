@@ -1,7 +1,5 @@
 """Steps that build the artifacts of a single machine."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Steps that build payloads and their ISO. All machines of one role and architecture share a payload."""
 
-from __future__ import annotations
-
 import atexit
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The steps that check upstream's settings and the operator's files with the real programs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 

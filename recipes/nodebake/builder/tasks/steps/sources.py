@@ -1,7 +1,5 @@
 """Steps that obtain components: binaries, Debian packages and container images."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,16 +1,12 @@
 """The interface of a build step, and base classes for steps per architecture, payload, machine or cluster."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple
 
 from nodebake.builder.model.cluster import Arch, Node, Role
 from nodebake.builder.site.context import Build
-
-Key = TypeVar("Key")
 
 
 class PayloadKey(NamedTuple):
@@ -18,7 +14,7 @@ class PayloadKey(NamedTuple):
     arch: Arch
 
 
-class Step(ABC, Generic[Key]):
+class Step[Key](ABC):
     """Builds one kind of artifact, once for each key.
 
     Attributes:

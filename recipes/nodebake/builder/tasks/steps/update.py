@@ -1,7 +1,5 @@
 """The step that writes the update bundle."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Test decisions in moments that the simulation's model of etcd does not have."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from nodebake.agent.etcd.member.decide import Enrol, KeepRunning, Remove, Search, Start, StoreRecord, Wait, decide

@@ -1,7 +1,5 @@
 """Test which candidate `nodebake recover` recommends."""
 
-from __future__ import annotations
-
 import io
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Check etcd's invariants in random histories, and that the simulation finds rules which break them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

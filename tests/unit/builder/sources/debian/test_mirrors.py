@@ -1,7 +1,5 @@
 """Read the build host's apt configuration."""
 
-from __future__ import annotations
-
 import platform
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Choose files of small unpacked packages for the runtime. test_artifacts.py starts the real programs."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Image references are read as containerd reads them."""
 
-from __future__ import annotations
-
 import pytest
 
 from nodebake.protocol.image_names import containerd_name, containerd_names, parse, server_of
