@@ -4,8 +4,6 @@ Both are entry points of the main program, which they load by name. Every doit p
 this module through new.py, so importing it must not import the rest of Nodebake.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import os
@@ -28,6 +26,9 @@ def main() -> NoReturn:
     # free nothing. gc.freeze() also keeps them out of the last collection, which Python runs at exit.
     gc.set_threshold(100_000)
     atexit.register(gc.freeze)
+    # Most commands use only a part of the builder and its libraries, so the builder's imports wait for their first use.
+    sys.set_lazy_imports_filter(lambda importer, *_: (importer or "").startswith("nodebake.builder."))
+    sys.set_lazy_imports("all")
     sys.exit(import_module(_PROGRAM).main(sys.argv[1:]))
 
 
