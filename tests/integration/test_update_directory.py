@@ -23,6 +23,7 @@ from nodebake.builder.site import handover
 from nodebake.builder.site.context import Build
 from nodebake.builder.util import hashing
 from nodebake.builder.util.errors import BakeError
+from nodebake.protocol import linux
 from nodebake.protocol.errors import InstallError
 from tests.integration.written_bundles import machine, read, write_bundle
 from tests.support import runbook
@@ -224,8 +225,8 @@ def test_a_full_disk_without_hard_links_leaves_no_partial_copy(tmp_path: Path, m
 
     monkeypatch.setattr(Path, "hardlink_to", link)
     with monkeypatch.context() as patch, pytest.raises(BakeError, match="the disk is full"):
-        for name in ("sendfile", "copy_file_range", "pwrite"):
-            patch.setattr(os, name, Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+        for module, name in ((os, "sendfile"), (linux, "copy_file_range"), (os, "pwrite")):
+            patch.setattr(module, name, Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
         write_bundle(build, b"newer")
     write_bundle(build, b"newer")
     assert [read(build, path) for path in build.paths.replaced.glob("*.tar")] == [[SMALL]]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import re
 import selectors
 import subprocess
@@ -14,6 +13,8 @@ from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, TypeVar
+
+from nodebake.protocol import linux
 
 _T = TypeVar("_T")
 
@@ -63,7 +64,7 @@ def call(function: Callable[[], _T], seconds: float) -> _T:
 def run(command: Sequence[str]) -> str:
     """Run a program for as long as it moves data, and return its output. Raise OSError, with its errors if it fails."""
     log.debug("running %s", " ".join(command))
-    with _file_in_memory() as output, _file_in_memory() as errors:
+    with linux.memory_file("output") as output, linux.memory_file("output") as errors:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=errors)
         try:
             _watch(process, (output, errors))
@@ -82,7 +83,7 @@ def _watch(process: subprocess.Popen[bytes], files: Sequence[IO[bytes]]) -> None
     """Return when the process has ended."""
     activity = Activity(process.pid)
     # Popen.wait() with a timeout polls, and would notice the end up to 50 ms late.
-    with os.fdopen(os.pidfd_open(process.pid)) as descriptor, selectors.DefaultSelector() as ended:
+    with linux.open_process(process.pid) as descriptor, selectors.DefaultSelector() as ended:
         ended.register(descriptor, selectors.EVENT_READ)
         while True:
             ended.select(0.5)
@@ -100,7 +101,3 @@ def _moved_bytes(pid: int) -> int | None:
         return sum(map(int, re.findall(r"^[rw]char: (\d+)$", Path(f"/proc/{pid}/io").read_text(), re.MULTILINE)))
     except OSError:
         return None
-
-
-def _file_in_memory() -> IO[bytes]:
-    return os.fdopen(os.memfd_create("output"), "r+b", buffering=0)

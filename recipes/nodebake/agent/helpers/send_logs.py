@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from nodebake.protocol import paths
+from nodebake.protocol import linux, paths
 
 from ..host.files import write_atomic
 from ..host.system import System
@@ -131,7 +131,7 @@ def _keep_sending(queue: Queue, server: str, context: ssl.SSLContext) -> None:
                 plain.setsockopt(socket.SOL_TCP, socket.TCP_KEEPIDLE, _TIMEOUT_S // 3)
                 plain.setsockopt(socket.SOL_TCP, socket.TCP_KEEPINTVL, _TIMEOUT_S // 3)
                 plain.setsockopt(socket.SOL_TCP, socket.TCP_USER_TIMEOUT, _TIMEOUT_S * 1000)
-                plain.setsockopt(socket.SOL_TCP, socket.TCP_NOTSENT_LOWAT, _PART_BYTES)  # no second queue in the kernel
+                plain.setsockopt(socket.SOL_TCP, linux.TCP_NOTSENT_LOWAT, _PART_BYTES)  # no second queue in the kernel
                 with context.wrap_socket(plain, server_hostname=host) as connection:
                     _send(queue, connection)
         except OSError as error:

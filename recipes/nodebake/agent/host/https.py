@@ -26,13 +26,14 @@ from typing import NamedTuple
 
 from cheroot.server import Gateway, HTTPConnection, HTTPRequest, HTTPServer
 
+from nodebake.protocol import linux
+
 from .connections import ConcurrencyLimit, Limits, OpenConnections, has_expired
 
 log = logging.getLogger(__name__)
 
 HEADER_BYTES = 64 << 10
 _HEADER_COUNT = 100  # a parsed header needs about 20 times the memory of a short line
-_TCP_NOTSENT_LOWAT = 25  # from linux/tcp.h; some builds of Python lack the constant
 
 
 class Session(NamedTuple):
@@ -143,7 +144,7 @@ def header(http: HTTPRequest, name: str) -> str:
 
 def limit_send_queue(http: HTTPRequest, unsent_bytes: int) -> None:
     """Keep the kernel from queueing megabytes for a slow client. They would count towards the unit's MemoryMax."""
-    http.conn.socket.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, unsent_bytes)
+    http.conn.socket.setsockopt(socket.IPPROTO_TCP, linux.TCP_NOTSENT_LOWAT, unsent_bytes)
 
 
 def send_headers(http: HTTPRequest, status: int, headers: Mapping[str, str], length: int) -> None:

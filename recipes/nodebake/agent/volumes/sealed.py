@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import gzip
-import os
 import subprocess
 import zlib
 from collections.abc import Sequence
 
-from nodebake.protocol import paths
+from nodebake.protocol import linux, paths
 from nodebake.protocol.errors import AgentError
 
 from ..host.log import printable
@@ -30,7 +29,7 @@ def unseal(system: System, keys: Sequence[str], data: bytes) -> bytes:
 
 def _age(system: System, action: str, keys: Sequence[str], data: bytes) -> bytes:
     """Run age. It encrypts for every key in a file, so it gets a file in memory with only these keys."""
-    with os.fdopen(os.memfd_create("keys"), "wb", buffering=0) as file:
+    with linux.memory_file("keys") as file:
         file.write("\n".join(keys).encode())
         command = [str(system.path(f"{paths.PROGRAMS}/age")), f"--{action}", "-i", f"/dev/fd/{file.fileno()}"]
         result = subprocess.run(command, input=data, capture_output=True, pass_fds=[file.fileno()])

@@ -1,7 +1,6 @@
 """Run a Kubernetes API server with a cluster's settings on the build host, for the duration of a check."""
 
 import json
-import os
 import secrets
 import socket
 import subprocess
@@ -24,7 +23,7 @@ from nodebake.builder.render import admission, kinds, objects, overlays
 from nodebake.builder.render.settings import effective_flags, flags_of
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol import api_json
+from nodebake.protocol import api_json, linux
 
 PROGRAMS: Final = ("etcd", "kube-apiserver")
 TIMEOUT_S: Final = 300
@@ -80,9 +79,8 @@ egressSelections:
 
 def memory_file(content: bytes = b"") -> IO[bytes]:
     """Return a file for secrets, which even a killed build does not leave behind."""
-    file = os.fdopen(os.memfd_create("nodebake"), "w+b")
+    file = linux.memory_file("nodebake")
     file.write(content)
-    file.flush()
     file.seek(0)
     return file
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import BinaryIO, NoReturn
 
 from nodebake.builder.util.workers import end_with_parent
+from nodebake.protocol import linux
 
 _STDOUT = 1
 _STDERR = 2
@@ -46,7 +47,7 @@ class _Process:
     name: str
     pid: int
     result: BinaryIO
-    logs: Mapping[int, int]  # standard file descriptor -> the file in memory that replaces it
+    logs: Mapping[int, BinaryIO]  # standard file descriptor -> the file in memory that replaces it
 
 
 class Background[T]:
@@ -69,7 +70,7 @@ class Background[T]:
         sys.stderr.flush()
         # One log keeps the order of the lines if both streams go to the same place.
         descriptors = [_STDOUT] if os.path.sameopenfile(_STDOUT, _STDERR) else [_STDOUT, _STDERR]
-        logs = {descriptor: os.memfd_create("output") for descriptor in descriptors}
+        logs = {descriptor: linux.memory_file("output") for descriptor in descriptors}
         reader, writer = os.pipe()
         parent = os.getpid()
         with _deferred_interrupts():
@@ -115,15 +116,15 @@ def _deferred_interrupts() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous)
 
 
-def _run(work: Callable[[], object], parent: int, logs: Mapping[int, int], result: int) -> NoReturn:
+def _run(work: Callable[[], object], parent: int, logs: Mapping[int, BinaryIO], result: int) -> NoReturn:
     """Run a function in the new process, which must never return to the parent's code."""
     status = 1
     try:
         end_with_parent(parent)
         atexit._clear()  # the parent still needs what these functions remove
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-        os.dup2(logs[_STDOUT], _STDOUT)
-        os.dup2(logs.get(_STDERR, logs[_STDOUT]), _STDERR)
+        os.dup2(logs[_STDOUT].fileno(), _STDOUT)
+        os.dup2(logs.get(_STDERR, logs[_STDOUT]).fileno(), _STDERR)
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent passes Ctrl-C on, and a second one would end cleanups
         signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGINT, signal.SIGTERM))
         try:
@@ -143,7 +144,7 @@ def _run(work: Callable[[], object], parent: int, logs: Mapping[int, int], resul
         os._exit(status)
 
 
-def _read_log(descriptor: int) -> bytes:
-    with os.fdopen(descriptor, "rb") as log:
+def _read_log(log: BinaryIO) -> bytes:
+    with log:
         log.seek(0)
         return log.read()

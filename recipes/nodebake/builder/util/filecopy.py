@@ -5,6 +5,7 @@ from io import FileIO
 from typing import IO
 
 from nodebake.builder.util.errors import BakeError
+from nodebake.protocol import linux
 
 CHUNK = 1 << 20  # bytes read at once
 BLOCK = 4096  # bytes; the unit in which XFS and Btrfs share data by default
@@ -27,14 +28,14 @@ def copy_range(source: IO[bytes] | FileIO, out: IO[bytes], length: int) -> None:
         # The kernel shares nothing of a range that begins inside a block, so the rest of that block is copied first.
         to_boundary = -(out_offset + copied) % BLOCK
         try:
-            count = os.copy_file_range(
+            count = linux.copy_file_range(
                 source.fileno(),
                 out.fileno(),
                 min(length - copied, to_boundary or 1 << 30),
                 source_offset + copied,
                 out_offset + copied,
             )
-        except OSError, AttributeError:
+        except OSError:
             break
         if not count:
             break

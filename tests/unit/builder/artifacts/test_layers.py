@@ -116,4 +116,4 @@ def test_changed_packing_code_needs_a_decision_about_its_version() -> None:
     code: list[Any] = [layers.Packer, layers._in_layer]
     code += [runtime.extract, runtime.relocate, runtime.compile_modules, squashfs.write]
     digest = hashlib.sha256("".join(map(inspect.getsource, code)).encode()).hexdigest()[:8]
-    assert digest == "fcc585ba", "if layers get other bytes, increase layers._VERSION. Then update this digest"
+    assert digest == "aa602f09", "if layers get other bytes, increase layers._VERSION. Then update this digest"

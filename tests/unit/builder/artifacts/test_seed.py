@@ -20,6 +20,7 @@ from nodebake.builder.formats import iso_layout
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Cluster, Link, Network, Node
 from nodebake.builder.util.errors import BakeError
+from nodebake.protocol import linux
 from tests.support import artifacts, manifests, samples
 from tests.support.needs import require, unavailable
 
@@ -136,14 +137,14 @@ def test_isos_with_files_of_the_same_sizes_share_no_content(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("size", [4_300_000_000, 8_600_000_000], ids=["two extents", "three extents"])
 def test_tarballs_over_4_gib_are_complete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int) -> None:
-    copy = os.copy_file_range
+    copy = linux.copy_file_range
 
     def copy_except_holes(source: int, out: int, length: int, start: int, to: int) -> int:
         """Copy like the kernel, but leave holes in the copy, because writing 4 GiB takes 10 s."""
         hole = os.lseek(source, start, os.SEEK_DATA) - start
         return min(hole, length) or copy(source, out, length, start, to)
 
-    monkeypatch.setattr(os, "copy_file_range", copy_except_holes)
+    monkeypatch.setattr(linux, "copy_file_range", copy_except_holes)
     large = tmp_path / "large.tar"
     target = tmp_path / "large.iso"
     with large.open("wb") as file:

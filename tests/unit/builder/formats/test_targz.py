@@ -15,6 +15,7 @@ from nodebake.builder.formats import targz
 from nodebake.builder.model.files import File
 from nodebake.builder.util import filecopy
 from nodebake.builder.util.errors import BakeError
+from nodebake.protocol import linux
 
 LONG = "/opt/ours/" + "deep/" * 30 + "file"
 MTIME = 1_700_000_000
@@ -180,7 +181,7 @@ def test_copy_range_uses_the_current_positions(tmp_path: Path, how: str, monkeyp
         raise OSError("the file system cannot")
 
     if how == "process":
-        monkeypatch.setattr(os, "copy_file_range", refused, raising=False)
+        monkeypatch.setattr(linux, "copy_file_range", refused)
     data = os.urandom(3 * filecopy.CHUNK + 5)
     (tmp_path / "source").write_bytes(data)
     with (tmp_path / "source").open("rb") as source, (tmp_path / "out").open("w+b") as out:

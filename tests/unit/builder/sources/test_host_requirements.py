@@ -16,7 +16,7 @@ from tests.support.sources import new_run, sha256
 
 MACOS = """
 import os, pathlib
-del os.sched_getaffinity, os.copy_file_range, os.O_TMPFILE
+del os.sched_getaffinity, os.O_TMPFILE
 from nodebake.builder.sources import host_requirements
 from nodebake.builder.tasks.doit_plugin import site
 host_requirements.DEBIAN_VERSION = pathlib.Path("missing")

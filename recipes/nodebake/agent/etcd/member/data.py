@@ -21,7 +21,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from nodebake.protocol import paths
+from nodebake.protocol import linux, paths
 from nodebake.protocol.consent import RESTORE_STEP
 from nodebake.protocol.typed_json import Reader, UnreadableRecord
 
@@ -207,9 +207,9 @@ def is_running() -> bool:
 def stop_etcd() -> None:
     """End etcd, if it runs. Unlike systemctl, this works for the user etcd too."""
     if pid := _published(_PROCESS):
-        with suppress(ProcessLookupError), os.fdopen(os.pidfd_open(int(pid))) as process:
+        with suppress(ProcessLookupError), linux.open_process(int(pid)) as process:
             for number in (signal.SIGTERM, signal.SIGKILL):
-                signal.pidfd_send_signal(process.fileno(), number)
+                linux.send_signal(process, number)
                 select.select([process], [], [], _STOP_S)
 
 

@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from nodebake.protocol import paths
+from nodebake.protocol import linux, paths
 
 from .. import backups, database
 from ..client import EtcdError, revision_of, run_tool
@@ -98,7 +98,7 @@ def _run_etcd(work: Path) -> bool:
         command = [str(paths.PROGRAMS / "etcd"), *_FLAGS]
         with (
             subprocess.Popen(command, cwd=work, env=environment, stderr=subprocess.DEVNULL) as etcd,
-            os.fdopen(os.pidfd_open(etcd.pid)) as process,
+            linux.open_process(etcd.pid) as process,
         ):
             events, _, _ = select.select([readiness.fileno(), process.fileno()], [], [], _START_S)
             etcd.terminate()  # etcd writes its database before it ends
