@@ -41,6 +41,8 @@ go1.27.5:
       etcd: 6dce95be151ff657b249ff5596a531d9f434dbe1577dfe365e6a972523368ccf
       etcdctl: 776a5066b8c320605abbd6e3d100863e42ee5f1a9a6e002980d4be63dd74aedd
       etcdutl: 1baa830deb9bcbd33e7346eb0f7690c3613b243d45fb809124ed67a37728aa06
+    helm v4.3.3:
+      helm: 99dc9ba657313cff685ec74d11b0f67276934c1f9b9ea4d5c97ab2d0410527ee
     kube-network-policies v0.8.0:
       netpol: c1a06958452c9198ee0add4fb100972612676a70cb047262b0627795db6b8f3c
     kubernetes v1.37.3:
