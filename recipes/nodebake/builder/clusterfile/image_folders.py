@@ -1,6 +1,5 @@
 """List the files in a directory that `images` names."""
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -21,7 +20,7 @@ def files_in(folder: Path, cluster_file: Path) -> list[Path]:
     Raises:
         Malformed: The directory cannot be read, has no files, or has entries that must not be packed.
     """
-    if not os.path.isdir(folder):  # noqa: PTH112 - takes any text
+    if not folder.is_dir():
         raise Malformed("there is no such directory", "Correct the path. For a reference, remove name.")
     try:
         if cluster_file.resolve().is_relative_to(folder.resolve()):  # the secret store and build/ may be there too

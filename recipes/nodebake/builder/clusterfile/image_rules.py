@@ -1,6 +1,5 @@
 """Check the entries of `images`, and replace lists and directories of archives with what they contain."""
 
-import os
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -102,12 +101,12 @@ class ImageRules:
                 yield fields.image_reference(source), origin
             except fields.Malformed as error:
                 self._error(error.problem, error.remedy, at)
-        elif os.path.isdir(path) and not (entry.name or is_image_directory(path)):  # noqa: PTH112 - takes any text
+        elif path.is_dir() and not (entry.name or is_image_directory(path)):
             archives = map(str, self._archives_in(path, entry, at))
             yield from ((archive, origin) for archive in archives if archive not in self._written)  # with own options
         elif is_image_directory(path):
             yield source, origin
-        elif entry.name and not os.path.isfile(path):  # noqa: PTH113 - takes any text
+        elif entry.name and not path.is_file():
             self._add_folder(path, entry, at)
             yield source, origin
         elif not self._files.find(entry.image, "images", at):
@@ -195,7 +194,7 @@ def _is_path(entry: ImageEntry, path: Path) -> bool:
     if re.search("[^@]@[a-z0-9]+:", text):
         return False
     has_suffix = image_paths.has_archive_suffix(text) or (text.endswith(".txt") and ":" not in text)
-    return text.startswith((".", "/")) or has_suffix or os.path.exists(path)  # noqa: PTH110 - takes any text
+    return text.startswith((".", "/")) or has_suffix or path.exists()
 
 
 def _listed_reference(line: str) -> str:

@@ -115,7 +115,7 @@ def parse(file: Path) -> Document:
     if name is None:
         return site
     path = Path(os.path.normpath(file.parent / name)) if isinstance(name, str) else None
-    if path is None or not os.path.isfile(path):  # noqa: PTH113 - takes any text
+    if path is None or not path.is_file():
         remedy = "Specify the path of a YAML file, relative to this file."
         raise BakeError("cannot read the base file: there is no such file", where=site.place("base"), remedy=remedy)
     base = _parse_one(path)

@@ -56,7 +56,7 @@ def _warning(path: Path) -> BakeWarning:
 
 def _walk(folder: Path, top: Path) -> Iterator[Path]:
     """Yield all files, and the hidden directories without their content."""
-    for path in sorted(folder.iterdir()):
+    for path in links.entries(folder):
         if path.name in _RENDERED_BY:
             remedy = f"Write the output of `{_RENDERED_BY[path.name]}` to a file, and name that file."
             raise Malformed(f"{path} shows that its directory must be rendered first", remedy)

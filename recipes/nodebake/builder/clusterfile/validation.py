@@ -15,6 +15,7 @@ from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from itertools import chain
 from pathlib import Path, PurePosixPath
+from stat import S_ISREG
 from typing import Any, Final
 from urllib.parse import urlsplit
 
@@ -733,7 +734,7 @@ class _Rules:
 
     def _check_password_links(self, text: str | None, loc: Loc) -> None:
         """Refuse a link with which a supplier's token file would send another secret to the supplier's server."""
-        if text and os.path.exists(self._resolve(text, *loc, "passwordFile")):  # noqa: PTH110 - takes any text
+        if text and self._resolve(text, *loc, "passwordFile").exists():
             self._check_links(text, *loc, "passwordFile")
 
     def _backup_target(self) -> BackupTarget | None:
@@ -812,7 +813,7 @@ class _Rules:
             self._check_links(entry.path, *loc)
             names = [entry.path]
             folder = self._resolve(entry.path, *loc)
-            if os.path.isdir(folder):  # noqa: PTH112 (Path.is_dir() raises errors that _file() reports)
+            if folder.is_dir():
                 try:
                     files, warnings = manifests_in(folder, self.document.file)
                 except fields.Malformed as error:
@@ -852,7 +853,7 @@ class _Rules:
         if text.endswith((".tgz", ".tar.gz")):
             return self._file(text, *loc)
         folder = self._resolve(text, *loc)
-        if not os.path.isfile(folder / "Chart.yaml"):  # noqa: PTH113 - takes any text
+        if not (folder / "Chart.yaml").is_file():
             remedy = "Correct the path. For a chart in a repository, add repo: and version:."
             self.error(f"{text} is neither a packaged chart (.tgz) nor a directory with Chart.yaml", remedy, *loc)
         elif self.document.file.resolve().is_relative_to(folder.resolve()):  # the secret store would be packed
@@ -889,10 +890,12 @@ class _Rules:
         """Return the absolute path of a file that the cluster file names, or None after an error."""
         path = self._resolve(text, *loc)
         try:
-            if path.is_file():
+            if S_ISREG(path.stat().st_mode):
                 path.open("rb").close()
                 return path
-            reason = "it is not a regular file" if path.exists() else "there is no such file"
+            reason = "it is not a regular file"
+        except FileNotFoundError, NotADirectoryError:
+            reason = "there is no such file"
         except (OSError, ValueError) as error:
             reason = getattr(error, "strerror", None) or str(error)
         remedy = "Specify the path of a readable file, relative to this file."

@@ -74,7 +74,7 @@ def read_build(*, default: Path) -> Build:
     if command_line.build:
         return command_line.build
     path = Path(argument("cluster") or default)
-    if not os.path.isdir(path):  # noqa: PTH112 - never raises
+    if not path.is_dir():
         return _read_site(path)
     allows_broken = command_line.allows_broken_sites
     command_line.directory = sites.read(path, _read_site, command_line.options, allows_broken=allows_broken)

@@ -35,7 +35,8 @@ def enter_site() -> Path:
         remedy = "run doit in the directory of a site. To create one: doit new DIR"
         raise BakeError("cannot load the tasks: this file does not exist", where=file, remedy=remedy)
     os.chdir(file.parent)
-    sys.path.insert(0, str(file.parent))  # a site's dodo.py may import the modules next to it
+    # A site's dodo.py may import the modules next to it. They must not replace those that Nodebake imports later.
+    sys.path.append(str(file.parent))
     return file
 
 

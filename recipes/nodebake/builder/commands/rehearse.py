@@ -1,7 +1,6 @@
 """Implement `doit rehearse`. Its artifacts and keys are in the lab's folder, and are removed with the lab."""
 
 import json
-import os
 import signal
 import sys
 import time
@@ -163,7 +162,7 @@ def _read(names: Iterable[str], site: Build) -> _Files:
     paths = []
     for path in map(Path, names):
         try:
-            if not os.path.exists(path):  # noqa: PTH110 - never raises
+            if not path.exists():
                 raise Malformed("there is no such file", "Specify a manifest, or a directory with manifests.")
             files, warnings = manifests_in(path, cluster.file) if path.is_dir() else ([path], [])
         except Malformed as error:

@@ -1,6 +1,5 @@
 """Implement `doit verify FILE ...`: look up each file's digest in the signed SHA256SUMS of any generation."""
 
-import os
 from pathlib import Path
 
 from nodebake.builder.formats import update_directory
@@ -30,7 +29,7 @@ class Verifier:
 
     def verify(self, path: Path) -> str:
         """Return a description of an intact file, or raise BakeError. A bundle stands for its blobs too."""
-        if not os.path.isfile(path):  # noqa: PTH113 - never raises. A device may have no end
+        if not path.is_file():  # a device may have no end
             raise BakeError("cannot verify this path: it is not a regular file", where=path, remedy="check the path")
         with os_errors("cannot read this file", where=path, remedy="check the media and your permissions"):
             digest = hash_file(path)

@@ -253,12 +253,24 @@ def default_directory(cluster_file: Path) -> Path:
 
 def has_secrets(directory: Path) -> bool:
     """Return whether the store has secrets. An encrypted store is assumed to have them."""
-    return (directory / RECORD).exists() or is_encrypted(directory)
+    return _has_file(directory, RECORD) or is_encrypted(directory)
 
 
 def is_encrypted(directory: Path) -> bool:
     """Return whether the store has an encrypted file, which git can hold."""
-    return (directory / ENCRYPTED).exists()
+    return _has_file(directory, ENCRYPTED)
+
+
+def _has_file(directory: Path, name: str) -> bool:
+    """Unlike Path.exists(), raise BakeError if that cannot be known. An unreadable store must not count as lost."""
+    try:
+        (directory / name).stat()
+    except FileNotFoundError, NotADirectoryError:
+        return False
+    except OSError as error:
+        remedy = "run doit as the directory's owner, or correct its owner and permissions"
+        raise BakeError(f"cannot open the secret store: {error.strerror}", where=directory, remedy=remedy) from error
+    return True
 
 
 def open(

@@ -39,7 +39,7 @@ def find(site: Build, name: str | None) -> Origin | None:
     if name is None:
         return _base_generation(site)
     for copy in (Path(name, file.name), Path(name, os.path.relpath(file))):
-        if os.path.isfile(copy):  # noqa: PTH113 - takes any text
+        if copy.is_file():
             return Origin(f"the copy in {name}", file=copy.absolute())
     _require_repository(file.parent)
     if commit := git_log.resolve(name, file.parent):

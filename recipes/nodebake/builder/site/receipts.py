@@ -90,7 +90,7 @@ def _describe(build: Build, before: History, finding: Finding) -> str:
     if finding.is_stale:
         return f"{stays}: {file} is older than the last receipt."
     if finding.history.receipt is None or finding.history == before:
-        is_present = os.path.exists(file)  # noqa: PTH110 - never raises
+        is_present = Path(file).exists()
         return f"{stays}: {file} was read before." if is_present else f"{stays}: there is no {file}."
     change = stays if new == old else f"The base moves {'back ' if new < old else ''}from generation {old} to {new}"
     return f"{change}: {file} {_report(finding.history.receipt)}."

@@ -4,6 +4,18 @@ import os
 from pathlib import Path
 
 
+def entries(folder: Path) -> list[Path]:
+    """Return the sorted entries of a directory.
+
+    Raises:
+        OSError: One cannot be examined. Path.is_dir() and Path.is_file() would both just answer False.
+    """
+    paths = sorted(folder.iterdir())
+    for path in paths:
+        path.lstat()
+    return paths
+
+
 def stays_in(path: Path, folder: Path) -> bool:
     """Return whether a path exists, and is in a directory after all links have been followed."""
     try:
@@ -35,7 +47,6 @@ def first_leaving(path: Path, site: Path) -> Path | None:
     Links directly in the site's directory or its parents are the operator's own.
     """
     for step in (*reversed(path.parents), path):
-        is_link = os.path.islink(step)  # noqa: PTH114 - takes any text
-        if is_link and not site.is_relative_to(step.parent) and not stays_in(step, step.parent):
+        if step.is_symlink() and not site.is_relative_to(step.parent) and not stays_in(step, step.parent):
             return step
     return None
