@@ -432,7 +432,7 @@ def test_status_names_the_data_of_an_earlier_claim_until_the_operator_keeps_the_
 def test_status_names_the_copy_of_an_earlier_claim_until_it_is_restored(site: Site) -> None:
     site.directory("lost").mkdir(parents=True)
     (site.directory("lost") / "file").write_text("orders")
-    site.save_directory("successor", "predecessor", site.directory("lost"))
+    site.save_directory("successor", str(uuid.uuid4()), site.directory("lost"))
     earlier = site.last_good("successor")
     site.claim("successor")
     assert "the backup target has the data of the earlier claim" in recreation(site, "successor")

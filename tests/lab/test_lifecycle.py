@@ -120,7 +120,7 @@ def restore_the_updates_backup(site: Site) -> None:
     lab.kubectl("create", "secret", "generic", "after-update")
     answer = f"{plane.read(paths.ETCD_JOINED_CLUSTER).strip()}\ny"
 
-    by_hand = dict.fromkeys((1, 2, 4))
+    by_hand = dict.fromkeys((1, 2, 4, 5))
     Operator(lab, site.project).follow("restore-etcd-from-a-backup", plane.name, by_hand, FILE=backup, ANSWER=answer)
 
     site.ledger.rewind(before_backup, time.time())
@@ -259,7 +259,7 @@ def restore_a_backup(site: Site) -> None:
     # The writes end with the old disks. Any write that is acknowledged from now on must be kept.
     site.ledger.rewind(backup_started, time.time())
 
-    by_hand = dict.fromkeys((1, 2, 4))
+    by_hand = dict.fromkeys((1, 2, 4, 5))
     operator.follow("restore-etcd-from-a-backup", plane.name, by_hand, FILE=carry(plane, copy))
 
     checks.wait_installed(lab, BOOT)

@@ -70,7 +70,7 @@ def restore_the_site(operator: Operator) -> None:
     lab = operator.lab
     plane, bundle, backup = replace_the_control_plane(lab)
     plane.run("nodebake", "apply", bundle, timeout=BOOT)
-    operator.follow("restore-etcd-from-a-backup", PLANE, dict.fromkeys((1, 2, 4)), FILE=backup)
+    operator.follow("restore-etcd-from-a-backup", PLANE, dict.fromkeys((1, 2, 4, 5)), FILE=backup)
     wait_healthy(plane)
     plane.run(f"nodebake update {bundle} --yes --canary=10", timeout=WHOLE)
     assert_is_current(lab, plane)
