@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import base64
 import binascii
+import ctypes
 import json
 import math
 import re
-import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from decimal import Decimal
@@ -238,12 +238,11 @@ def _key(value: Any) -> str:
     if isinstance(value, int):
         return str(value)
     if isinstance(value, float):  # the shortest digits that give the same float32; 1.10 becomes 1.1
-        single = struct.pack("f", value)
-        (value,) = struct.unpack("f", single)
+        value = ctypes.c_float(value).value
         if math.isinf(value):
             return ".inf" if value > 0 else "-.inf"
         candidates = (f"{value:.{digits}e}" for digits in range(17))
-        text = next(candidate for candidate in candidates if struct.pack("f", float(candidate)) == single)
+        text = next(candidate for candidate in candidates if ctypes.c_float(float(candidate)).value == value)
         return f"{Decimal(text):f}" if -4 <= int(text.partition("e")[2]) < 6 else text
     if not isinstance(value, str):
         raise ValueError("a key must be a string")

@@ -30,7 +30,8 @@ REFUSED = """
 .inf -.inf +.INF .nan .NaN !!int_x !!int_1e3 !!bool_5 !!null_x !!binary_* !!binary_"Y\\x20Q=="
 {~:_1} {[a]:_1} *a {<<:_5}
 """
-KEYS = "y no 1 010 0x1F 1.10 1.5 1e5 1e7 7e86 -7e86 7e-86 1234567.5 123456.5 1e-4 1e-5 2026-12-17 22:30 1_0 '1_0' true"
+KEYS = """y no 1 010 0x1F 1.10 1.5 1e5 1e7 3.4028e38 7e86 -7e86 7e-86 1234567.5 123456.5 1e-4 1e-5 2026-12-17 22:30 1_0
+'1_0' true"""
 
 
 def spaced(word: str) -> str:
