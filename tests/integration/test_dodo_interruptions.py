@@ -304,7 +304,7 @@ def test_changed_links_and_execute_bits_in_overlays_rebuild_payloads(apart: Buil
             path.parent.mkdir(parents=True, exist_ok=True)
             stack.callback(path.unlink)
         link.write_text("/run/systemd\n")
-        program.write_text("#!/bin/sh\n")
+        program.write_text("true\n")  # with #!, it would be executable in any case
         assert "payload:load-balancer-amd64" in tasks_in(apart.doit("payload:load-balancer-amd64"))
         assert tasks_in(apart.doit("payload:load-balancer-amd64")) == set()
         program.chmod(0o755)

@@ -152,9 +152,11 @@ def test_two_sites_build_at_the_same_time_with_one_cache(installation: Installat
     assert "worker-3" in installation.run(sites.one_worker, "doit", "verify", "build/ams1/seeds/worker-3.iso")
 
 
-def test_builds_write_only_into_their_site_and_the_cache(installation: Installation, sites: Sites) -> None:
+def test_builds_write_only_their_site_its_key_and_the_cache(installation: Installation, sites: Sites) -> None:
     assert modification_times(installation.venv) == sites.installed
-    assert {path.name for path in installation.home.iterdir()} == {".cache", "ams1", "fra1"}
+    assert {path.name for path in installation.home.iterdir()} == {".cache", ".local", "ams1", "fra1"}
+    local = installation.home / ".local"
+    assert {path.parent for path in local.rglob("*") if path.is_file()} == {local / "share/nodebake/keys"}
     assert list(installation.cache.parent.iterdir()) == [installation.cache]
 
 
