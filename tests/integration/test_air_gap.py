@@ -106,6 +106,7 @@ def outside(warm_cache: None, module_path: Path) -> Host:
     edit(host.file, "media: {type: thin}", CHART % "6.9.1")
     for folder in (site, project.clusters):
         (folder / "password").write_text(PASSWORD)
+    host.run("echo /password >>.gitignore")
     edit(host.file, "downloads: {hosts: [{host: ghcr.io, username: robot, passwordFile: password}]}")
     return host
 
