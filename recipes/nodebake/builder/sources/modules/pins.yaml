@@ -54,6 +54,9 @@ go1.27.5:
       kubelet: 7ae803234262da58adec0fa4744baa6706b28914e2df8387b3bb4659fdd189b9
     local-path-provisioner v0.0.37:
       local-path-provisioner: 1d6d5fa01237885ecaf213ea3c7c72aff729c7857493a8300f235e64cd8f0bf9
+    metallb v0.16.2:
+      metallb-controller: 980a3d40caaf93b3693cf1802e7dad98949e4e340a12f154c720b04abba31573
+      metallb-speaker: b65456a0077710dcd1be58d1db16d7134abf831514faa802b53dd847c2d6f2ae
     metrics-server v0.8.1:
       metrics-server: 33eaae88bd518084b569e119a292a9d2063af12d8981b98601cdf68557caa714
 
