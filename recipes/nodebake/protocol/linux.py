@@ -18,9 +18,11 @@ _SYS_PIDFD_SEND_SIGNAL = 424
 _SYS_PIDFD_OPEN = 434
 
 
-def memory_file(name: str) -> FileIO:
-    """Return an empty file that is on no disk, and that even a killed process does not leave behind."""
-    return FileIO(_checked(_LIBC.memfd_create(name.encode(), _MFD_CLOEXEC)), "r+")
+def memory_file(content: bytes = b"") -> FileIO:
+    """Return a file that is on no disk, and that even a killed process does not leave behind."""
+    file = FileIO(_checked(_LIBC.memfd_create(b"nodebake", _MFD_CLOEXEC)), "r+")
+    os.pwrite(file.fileno(), content, 0)
+    return file
 
 
 def open_process(pid: int) -> FileIO:

@@ -11,9 +11,8 @@ from nodebake.protocol import linux
 
 
 def test_a_memory_file_is_on_no_disk_and_is_not_inherited():
-    with linux.memory_file("keys") as file:
-        file.write(b"secret")
-        assert os.pread(file.fileno(), 100, 0) == b"secret"
+    with linux.memory_file(b"secret") as file:
+        assert file.read() == b"secret"
         assert os.fstat(file.fileno()).st_nlink == 0
         assert not os.get_inheritable(file.fileno())
 

@@ -64,7 +64,7 @@ def call(function: Callable[[], _T], seconds: float) -> _T:
 def run(command: Sequence[str]) -> str:
     """Run a program for as long as it moves data, and return its output. Raise OSError, with its errors if it fails."""
     log.debug("running %s", " ".join(command))
-    with linux.memory_file("output") as output, linux.memory_file("output") as errors:
+    with linux.memory_file() as output, linux.memory_file() as errors:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=errors)
         try:
             _watch(process, (output, errors))

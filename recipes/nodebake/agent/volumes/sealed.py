@@ -29,8 +29,7 @@ def unseal(system: System, keys: Sequence[str], data: bytes) -> bytes:
 
 def _age(system: System, action: str, keys: Sequence[str], data: bytes) -> bytes:
     """Run age. It encrypts for every key in a file, so it gets a file in memory with only these keys."""
-    with linux.memory_file("keys") as file:
-        file.write("\n".join(keys).encode())
+    with linux.memory_file("\n".join(keys).encode()) as file:
         command = [str(system.path(f"{paths.PROGRAMS}/age")), f"--{action}", "-i", f"/dev/fd/{file.fileno()}"]
         result = subprocess.run(command, input=data, capture_output=True, pass_fds=[file.fileno()])
     if result.returncode:

@@ -11,7 +11,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path
-from typing import IO, Final
+from typing import Final
 from urllib.parse import quote
 
 import requests
@@ -23,7 +23,8 @@ from nodebake.builder.render import admission, kinds, objects, overlays
 from nodebake.builder.render.settings import effective_flags, flags_of
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol import api_json, linux
+from nodebake.protocol import api_json
+from nodebake.protocol.linux import memory_file
 
 PROGRAMS: Final = ("etcd", "kube-apiserver")
 TIMEOUT_S: Final = 300
@@ -75,14 +76,6 @@ egressSelections:
   - {name: cluster, connection: &none {proxyProtocol: HTTPConnect, transport: {uds: {udsName: none}}}}
   - {name: controlplane, connection: *none}
 """
-
-
-def memory_file(content: bytes = b"") -> IO[bytes]:
-    """Return a file for secrets, which even a killed build does not leave behind."""
-    file = linux.memory_file("nodebake")
-    file.write(content)
-    file.seek(0)
-    return file
 
 
 class ApiServer:

@@ -20,7 +20,7 @@ from typing import Final
 import yaml
 
 from nodebake.builder.checks import refusals
-from nodebake.builder.checks.api_server import DIES_WITH_BUILD, TIMEOUT_S, ApiServer, memory_file
+from nodebake.builder.checks.api_server import DIES_WITH_BUILD, TIMEOUT_S, ApiServer
 from nodebake.builder.checks.notes import Notes, digest
 from nodebake.builder.checks.redactor import Redactor
 from nodebake.builder.checks.value_effects import KeyPath, without_effect
@@ -32,6 +32,7 @@ from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import helm_records, kubeyaml
+from nodebake.protocol.linux import memory_file
 
 ANY_KIND: Final = ""
 _HOOK: Final = "helm.sh/hook"

@@ -6,7 +6,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from nodebake.builder.util import links
+from nodebake.builder.util import folders
 from nodebake.protocol import file_kinds, untrusted
 from nodebake.protocol.image_files import is_image_directory
 
@@ -61,7 +61,7 @@ def _walk(folder: Path) -> Iterator[Path]:
     if is_image_directory(folder):
         yield folder
         return
-    for path in links.entries(folder):
+    for path in folders.entries(folder):
         if path.name.startswith("."):
             continue
         if path.is_dir() and not path.is_symlink():  # a link could form a loop

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from nodebake.builder.clusterfile.fields import Malformed
-from nodebake.builder.util import links
+from nodebake.builder.util import folders, links
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
@@ -56,7 +56,7 @@ def _warning(path: Path) -> BakeWarning:
 
 def _walk(folder: Path, top: Path) -> Iterator[Path]:
     """Yield all files, and the hidden directories without their content."""
-    for path in links.entries(folder):
+    for path in folders.entries(folder):
         if path.name in _RENDERED_BY:
             remedy = f"Write the output of `{_RENDERED_BY[path.name]}` to a file, and name that file."
             raise Malformed(f"{path} shows that its directory must be rendered first", remedy)

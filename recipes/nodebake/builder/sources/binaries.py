@@ -522,10 +522,10 @@ def generate_module(component: Component, build_host: BuildHost, downloaded: Cal
     current = (MODULES / component.name / "go.mod").read_text(encoding="utf-8")
     packages = sorted(component.modules.packages.values() if component.modules else ())
     title = f"{component.name} {component.version}"
-    go = find_go()  # if Go is missing, raise that error here, outside of the try block
+    find_go()  # if Go is missing, raise that error here, outside of the try block
     try:
         with build_host.cache.temporary_folder() as scratch:
-            return module_at(current, component.version, packages, scratch, downloaded, go=go, title=title)
+            return module_at(current, component.version, packages, scratch, downloaded, title=title)
     except BakeError as error:  # drop its `where`, a temporary folder that no longer exists
         raise BakeError(
             f"cannot find the Go modules of {title}: {error.problem}",

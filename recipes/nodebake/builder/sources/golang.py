@@ -267,7 +267,6 @@ def module_at(
     scratch: Path,
     downloaded: Callable[[], None],
     *,
-    go: Go,
     title: str,
 ) -> dict[str, str]:
     """Generate the go.mod and go.sum that build main packages of one upstream project at a given version.
@@ -278,12 +277,12 @@ def module_at(
         packages: Import paths of the main packages.
         scratch: An empty directory.
         downloaded: Called for each module that go downloads.
-        go: The Go toolchain.
         title: Name of the component in messages.
 
     Returns:
         File name -> content.
     """
+    go = find_go()
     folder = scratch / "module"
     environment = _environment(Toolchain(go, "amd64"), scratch)
     environment["GOMAXPROCS"] = str(_PARALLEL_DOWNLOADS)

@@ -70,7 +70,7 @@ class Background[T]:
         sys.stderr.flush()
         # One log keeps the order of the lines if both streams go to the same place.
         descriptors = [_STDOUT] if os.path.sameopenfile(_STDOUT, _STDERR) else [_STDOUT, _STDERR]
-        logs = {descriptor: linux.memory_file("output") for descriptor in descriptors}
+        logs = {descriptor: linux.memory_file() for descriptor in descriptors}
         reader, writer = os.pipe()
         parent = os.getpid()
         with _deferred_interrupts():

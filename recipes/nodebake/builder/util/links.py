@@ -4,18 +4,6 @@ import os
 from pathlib import Path
 
 
-def entries(folder: Path) -> list[Path]:
-    """Return the sorted entries of a directory.
-
-    Raises:
-        OSError: One cannot be examined. Path.is_dir() and Path.is_file() would both just answer False.
-    """
-    paths = sorted(folder.iterdir())
-    for path in paths:
-        path.lstat()
-    return paths
-
-
 def stays_in(path: Path, folder: Path) -> bool:
     """Return whether a path exists, and is in a directory after all links have been followed."""
     try:
