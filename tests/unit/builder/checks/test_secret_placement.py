@@ -3,6 +3,7 @@
 import base64
 import json
 import re
+import statistics
 import subprocess
 import time
 from collections.abc import Callable
@@ -347,8 +348,8 @@ def test_secrets_in_the_documents_of_a_seed_are_found(ha: BuildHost) -> None:
 
 @pytest.mark.slow
 def test_the_audit_of_a_machine_does_not_slow_down_with_the_cluster(parts: artifacts.Parts, tmp_path: Path) -> None:
-    def shortest_time(workers: int) -> float:
-        """Return the shortest CPU time, in seconds, that the check of a worker takes."""
+    def usual_time(workers: int) -> float:
+        """Return the median CPU seconds of a worker's check. On a busy virtual machine, single times can be 0."""
         machines = [samples.node(f"worker-{i}", "worker", 20) for i in range(1, workers + 1)]
         cluster = samples.ha(nodes=(*samples.ha().control_planes, *machines))
         host = BuildHost(cluster, artifacts.secrets(tmp_path / str(workers), cluster), parts, tmp_path)
@@ -359,9 +360,9 @@ def test_the_audit_of_a_machine_does_not_slow_down_with_the_cluster(parts: artif
             checker.node_files(files, node)
             checker.seed(documents, node)
             times.append(time.process_time() - started)
-        return min(times)
+        return statistics.median(times)
 
-    assert shortest_time(5000) < 3 * shortest_time(50)
+    assert usual_time(5000) < 3 * usual_time(50)
 
 
 # ---- the table ------------------------------------------------------------------------------------------------------
