@@ -12,7 +12,7 @@ from . import paths
 from .errors import UpdateError
 from .typed_json import APPLY_AGAIN, Reader
 
-NODEBAKE_VERSION = "0.5.0"
+NODEBAKE_VERSION = "0.6.0.dev0"
 COMPONENTS = ("kubernetes", "etcd", "runc")
 KUBELET_SKEW = 3  # minor versions by which a kubelet may be older than the API server
 # The API server does not start if it emulates an older version, which lacks admission policies in files (KEP-5793).
