@@ -72,7 +72,7 @@ from nodebake.builder.model.lifetimes import Lifetimes
 from nodebake.builder.util import certificate_files, links, text_files
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warning_kinds import Kind
-from nodebake.builder.util.warnings import BakeWarning
+from nodebake.builder.util.warnings import BakeWarning, has_known_kind, similar_name
 from nodebake.protocol.image_names import server_of
 
 CONTROL_PLANE_TAINT: Final = "node-role.kubernetes.io/control-plane=:NoSchedule"
@@ -84,14 +84,18 @@ FLANNEL_NODES: Final = 1_000
 # In the pod network of each node: the network's own address, the broadcast address and the bridge.
 RESERVED_PER_NODE: Final = 3
 _DIVIDE: Final = "Split them into several clusters."
+_WARNING_NAMES: Final = (
+    "recipes/docs/warnings.md lists all names, and recipes/docs/upgrade-nodebake.md the former ones."
+)
 
 
-def load(path: Path, *, now: datetime, fallback: Path | None = None) -> Cluster:
+def load(path: Path, *, now: datetime, fallback: Path | None = None, is_earlier: bool = False) -> Cluster:
     """Read a cluster file.
 
     Args:
         now: The current time with a time zone, which installBy is compared with.
         fallback: The directory for the relative paths that lead to nothing from the cluster file's directory.
+        is_earlier: True for an earlier state of the site. It cannot be edited, so it may acknowledge unknown warnings.
 
     Raises:
         BakeError: If the file is not valid YAML.
@@ -99,6 +103,8 @@ def load(path: Path, *, now: datetime, fallback: Path | None = None) -> Cluster:
             line and column.
     """
     rules = _Rules(*schema.read(path), now, fallback)
+    if not is_earlier:
+        rules.check_warning_names()
     cluster = rules.cluster()
     if cluster is None:
         raise schema.in_order(list(rules.errors.values()))
@@ -134,6 +140,15 @@ class _Rules:
                 self.warn(finding.warning, finding.subject, f"{finding.problem}. {finding.remedy}", *finding.loc)
             else:
                 self.error(finding.problem, finding.remedy, *finding.loc, key=finding.key)
+
+    def check_warning_names(self) -> None:
+        for at, name in enumerate(self.spec.acknowledged_warnings):
+            if has_known_kind(name):
+                continue
+            similar = similar_name(name)
+            advice = f"Did you mean {similar}?" if similar else "Correct or remove the name."
+            problem = f"cannot acknowledge {name}: Nodebake has no such warning"
+            self.error(problem, f"{advice} {_WARNING_NAMES}", "acknowledgedWarnings", at)
 
     def cluster(self) -> Cluster | None:
         """Return the cluster, or None if there are errors."""

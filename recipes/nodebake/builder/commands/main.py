@@ -58,7 +58,9 @@ def diff(build: Build, file: str | None) -> Result:
 
 def _diff(build: Build, file: str | None) -> Result:
     build = replace(build, generates=False)
-    old_cluster = with_sources(validation.load(Path(file), now=build.now), build.host) if file else None
+    old_cluster = None
+    if file:
+        old_cluster = with_sources(validation.load(Path(file), now=build.now, is_earlier=True), build.host)
     result = describe(build, old_cluster)
     try:
         # The next step is often a commit, which takes the edit to the host of the rehearsal.

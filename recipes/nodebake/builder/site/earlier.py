@@ -79,9 +79,9 @@ def load(site: Build, origin: Origin, folder: Path) -> Cluster:
     with blaming(origin, folder):
         if origin.commit:
             exported = git_log.export(origin.commit, file.parent, folder) / file.name
-            cluster = validation.load(exported, now=site.now, fallback=file.parent)
+            cluster = validation.load(exported, now=site.now, fallback=file.parent, is_earlier=True)
         else:
-            cluster = validation.load(origin.file, now=site.now)
+            cluster = validation.load(origin.file, now=site.now, is_earlier=True)
     for path in () if cluster.file.samefile(file) else sorted(_inputs(cluster) & _inputs(site.cluster)):
         site.host.progress.note(
             f"The earlier state has no copy of {os.path.relpath(path)}, so both states use the current file."

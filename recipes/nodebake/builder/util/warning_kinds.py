@@ -1,10 +1,9 @@
 """The table of all warnings. recipes/docs/warnings.md is generated from it, so links start at that page.
 
-Cluster files contain the names. If you rename or merge a kind, add its old name to FORMER_KINDS.
+Cluster files contain the names, and an unknown name is an error. So a renamed or deleted kind needs an upgrade step.
 """
 
 from enum import Enum, StrEnum
-from typing import Final, NamedTuple
 
 
 class Group(Enum):
@@ -147,7 +146,7 @@ class Kind(StrEnum):
     CLUSTER_SIZE = (
         "cluster-size",
         Group.FILE,
-        "limit",
+        "`pods-per-node`, `total-pods`, `flannel-load`, `network-policy-load` or `network-policy-memory`",
         "there is room for more pods than Kubernetes is tested with, or an add-on needs much memory or API traffic "
         "at [this size](sizing.md)",
     )
@@ -360,48 +359,3 @@ class Kind(StrEnum):
         "package",
         "with Secure Boot, the kernel rejects the package's modules",
     )
-
-
-class Successor(NamedTuple):
-    """The warnings that an earlier kind stood for.
-
-    Attributes:
-        kind: Their present kind.
-        subjects: A regular expression for their subjects.
-    """
-
-    kind: Kind
-    subjects: str = ".*"
-
-
-# A kind of 0.4 -> its warnings that have another kind now. The old name still acknowledges these warnings.
-FORMER_KINDS: Final = {
-    "endorsement-outdated": Successor(Kind.ENDORSEMENT_UNUSABLE),
-    "even-etcd": Successor(Kind.LOW_REDUNDANCY, "even-etcd"),
-    "flannel-load": Successor(Kind.CLUSTER_SIZE, "flannel-load"),
-    "invalid-resource": Successor(Kind.REJECTED, "[^/]+"),
-    "missing-key": Successor(Kind.MISSING_OBJECT, "(ConfigMap|Secret)(/[^/]+){3}"),
-    "missing-port": Successor(Kind.MISSING_OBJECT, "(?!ConfigMap/|Secret/)[^/]+(/[^/]+){3}"),
-    "network-policy-load": Successor(Kind.CLUSTER_SIZE, "network-policy-load"),
-    "network-policy-memory": Successor(Kind.CLUSTER_SIZE, "network-policy-memory"),
-    "no-ingress-address": Successor(Kind.UNSERVED_OBJECT, r"addons\.ingress"),
-    "no-ingress-controller": Successor(Kind.UNSERVED_OBJECT, "Ingress/.*"),
-    "no-server": Successor(Kind.UNREACHABLE_SERVER),
-    "no-service-address": Successor(Kind.UNSERVED_OBJECT, "Service/.*"),
-    "no-storage-class": Successor(Kind.UNSERVED_OBJECT, "(PersistentVolumeClaim|StatefulSet)/.*"),
-    "older-version": Successor(Kind.UNTESTED_VERSION),
-    "one-control-plane": Successor(Kind.LOW_REDUNDANCY, "control-plane"),
-    "one-etcd-member": Successor(Kind.LOW_REDUNDANCY, "etcd"),
-    "one-load-balancer": Successor(Kind.LOW_REDUNDANCY, "load-balancer"),
-    "pods-per-node": Successor(Kind.CLUSTER_SIZE, "pods-per-node"),
-    "remote-schema": Successor(Kind.SKIPPED_CHECK, ".*/.*"),
-    "shared-libraries": Successor(Kind.MISSING_PROGRAM, "[^/]+"),
-    "total-pods": Successor(Kind.CLUSTER_SIZE, "total-pods"),
-    "unchecked-objects": Successor(Kind.SKIPPED_CHECK, "objects"),
-    "unchecked-security-fixes": Successor(Kind.SKIPPED_CHECK, "security-fixes"),
-    "unchecked-settings": Successor(Kind.SKIPPED_CHECK, "settings"),
-    "undefined-kind": Successor(Kind.REJECTED, "[^/]+"),
-    "unenforced-policy": Successor(Kind.UNSERVED_OBJECT, "NetworkPolicy/.*"),
-    "unmatched-selector": Successor(Kind.MISSING_OBJECT, "Service/[^/]+/[^/]+"),
-    "weak-setting": Successor(Kind.LOGGED_CREDENTIALS),
-}

@@ -1,11 +1,12 @@
 """Named warnings, which the operator can acknowledge."""
 
+import difflib
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from nodebake.builder.util.warning_kinds import FORMER_KINDS, Group, Kind
+from nodebake.builder.util.warning_kinds import Group, Kind
 
 _KINDS = {kind.value: kind for kind in Kind}
 
@@ -42,13 +43,26 @@ class BakeWarning(NamedTuple):
         return f"{self.text} [{self.name}]"
 
     def matches(self, names: Collection[str]) -> bool:
-        """Return whether the names include the warning's whole name or its kind, in the present or a former form."""
-        former = [
-            name
-            for name, successor in FORMER_KINDS.items()
-            if successor.kind == self.kind and re.fullmatch(successor.subjects, self.subject)
-        ]
-        return any(kind in names or f"{kind}:{self.subject}" in names for kind in (self.kind, *former))
+        """Return whether the names include the warning's whole name or its kind."""
+        return self.kind in names or f"{self.kind}:{self.subject}" in names
+
+
+def has_known_kind(name: str) -> bool:
+    """Return whether a name for acknowledgedWarnings begins with a kind of warning."""
+    return name.partition(":")[0] in _KINDS
+
+
+def similar_name(name: str) -> str | None:
+    """Return the name that the operator has probably meant. A wrong guess would silence another warning."""
+    kind, colon, subject = name.partition(":")
+    kind = kind.strip().lower()
+    if close := difflib.get_close_matches(kind, _KINDS, n=1, cutoff=0.85):
+        return f"{close[0]}{colon}{subject}"
+    fixed_subjects = {word: other for other in Kind for word in re.findall(r"`([a-z-]+)`(?=,| or|$)", other.subject)}
+    word = max((word for word in fixed_subjects if f"-{word}-" in f"-{kind}-"), key=len, default="")
+    # "missing" is also a subject, but most names with that word mean something else.
+    is_plausible = word and not kind.startswith(f"{word}-")
+    return f"{fixed_subjects[word]}:{word}" if is_plausible else None
 
 
 @dataclass

@@ -173,3 +173,12 @@ def test_the_earlier_state_has_its_own_base_and_lock_file(site: Build) -> None:
     cluster = load_earlier(site, "HEAD")
     assert cluster.max_pods == 50 and lock_file.of(cluster).get("tags", "app") == "earlier"
     assert [entry.path for entry in cluster.extra_objects] == [root / "ignored.yaml"]
+
+
+@pytest.mark.parametrize("name", ["HEAD", "copy"])
+def test_the_earlier_state_may_acknowledge_a_warning_that_is_gone(site: Build, name: str) -> None:
+    folder = site.cluster.file.parent
+    site.cluster.file.write_text(SMALL + "acknowledgedWarnings: [no-kube-proxy]")
+    commit(folder)
+    copy = shutil.copytree(folder, folder.with_name("copy"))
+    assert load_earlier(site, str(copy) if name == "copy" else name).acknowledged_warnings == ("no-kube-proxy",)

@@ -25,7 +25,7 @@ class Noisy(ClusterStep):
             self.build.host.progress.warn(BakeWarning(Kind.TINY_SIZE, "loud", subject))
 
 
-@pytest.mark.parametrize(("name", "expected"), [("tiny", ["a", "b"]), ("tiny-size:a", ["b"]), ("tiny-size", [])])
+@pytest.mark.parametrize(("name", "expected"), [("tiny-size:c", ["a", "b"]), ("tiny-size:a", ["b"]), ("tiny-size", [])])
 def test_the_summary_has_the_open_warnings_of_a_step_that_is_up_to_date(
     name: str, expected: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -49,7 +49,7 @@ def test_an_acknowledgement_silences_validate_and_creates_no_generation(tmp_path
     file = host.file("ha.yaml")
     generation = host.build(file)
     before = run_checks(host.create_build(file)).text
-    host.file("ha.yaml", f"{FILE}acknowledgedWarnings: [one-etcd-member]\n")
+    host.file("ha.yaml", f"{FILE}acknowledgedWarnings: [low-redundancy:etcd]\n")
     assert host.build(file) == generation
     output = run_checks(host.create_build(file)).text
     assert "[low-redundancy:etcd]" in before and "[low-redundancy:etcd]" not in output
