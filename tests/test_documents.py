@@ -16,7 +16,6 @@ from nodebake.protocol.paths import RUNBOOK
 from nodebake.protocol.versions import NODEBAKE_VERSION
 from tests.lab.previous_release import PREVIOUS
 from tests.support import command_reference, runbook
-from tests.support.needs import unavailable
 from tests.support.runbook import DOCS
 
 ROOT = Path(__file__).parent.parent
@@ -96,15 +95,8 @@ def test_generated_text_is_current(page: Path, request: pytest.FixtureRequest) -
     assert page.read_text() == text, "to generate it again: pytest --update-golden tests/test_documents.py"
 
 
-def test_machines_have_the_pages_that_the_agent_and_the_alerts_of_0_4_name() -> None:
-    pattern = r"(RUNBOOK\}|nodebake/runbook)/[A-Za-z-]+\.md"
-    search = ["git", "-c", "safe.directory=*", "grep", "-hoE", pattern, "757c8c34", "--", "recipes", "overlays"]
-    result = subprocess.run(search, cwd=ROOT, capture_output=True, text=True)
-    if result.returncode:
-        unavailable("this test needs the full Git history")
-    installed = {file.path: file for file in manual.files()}
-    for name in {Path(line).name for line in result.stdout.split()}:
-        assert installed[f"{RUNBOOK}/{installed[f'{RUNBOOK}/{name}'].link or name}"].data
+def test_machines_get_the_manual_and_no_other_pages() -> None:
+    assert {file.path for file in manual.files()} == {f"{RUNBOOK}/{page.name}" for page in DOCS.glob("*.md")}
 
 
 def test_every_exit_code_is_described() -> None:
