@@ -13,6 +13,7 @@ from .errors import UpdateError
 from .typed_json import APPLY_AGAIN, Reader
 
 NODEBAKE_VERSION = "0.6.0.dev0"
+REQUIRED_NODEBAKE = "0.5.0"  # the oldest release from which a cluster can be updated
 COMPONENTS = ("kubernetes", "etcd", "runc")
 KUBELET_SKEW = 3  # minor versions by which a kubelet may be older than the API server
 # The API server does not start if it emulates an older version, which lacks admission policies in files (KEP-5793).
@@ -36,6 +37,11 @@ def distance(old: str, new: str) -> int:
     old_major, old_minor = map(int, minor(old).split("."))
     new_major, new_minor = map(int, minor(new).split("."))
     return (new_major - old_major) * 1000 + new_minor - old_minor
+
+
+def is_too_old(nodebake_version: str) -> bool:
+    """Return whether an update from this version of Nodebake is refused. A cluster with 0.3 moves instead."""
+    return minor(nodebake_version) == "0.4"
 
 
 def version_to_emulate(old: str, new: str) -> str:

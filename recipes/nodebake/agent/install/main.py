@@ -45,6 +45,7 @@ from . import (
     services,
     share_payloads,
     version_check,
+    version_gap,
     write_files,
 )
 from .artifact import Artifact, Reason
@@ -161,6 +162,7 @@ def _roll_back(system: System, folder: Path | None, *, force: bool) -> None:
             "cannot roll back: this machine has no previous payload (Kubernetes software)",
             "to take it from the cluster, run on a control plane: sudo nodebake update rollback",
         )
+    version_gap.check_rollback(version_gap.version_of(previous))
     if pending is None:
         with suppress(InstallError):  # a damaged layer may be the reason for the rollback
             generation_store.refresh(newest)
@@ -352,6 +354,7 @@ def _clean_up(system: System, artifact: Artifact) -> None:
 def _run_preflight_checks(system: System, artifact: Artifact, reason: Reason) -> None:
     if move_from_0_3.is_needed(system):
         move_from_0_3.check(system, artifact)
+    version_gap.check_update(system, artifact, reason)
     is_new = system.exists(paths.ETCD_DATA_OWNER) is False
     preflight.check(system, artifact, is_new=is_new, is_update=reason == Reason.UPDATE)
     if reason != Reason.INSTALL:

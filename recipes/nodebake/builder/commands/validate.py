@@ -13,7 +13,7 @@ from nodebake.builder.checks.machine_files import added, containerd, debian
 from nodebake.builder.commands.result import Result
 from nodebake.builder.formats import helm
 from nodebake.builder.render import objects
-from nodebake.builder.site import history, secret_files
+from nodebake.builder.site import history, secret_files, site_version
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources import archive_images, binaries, charts, definitions
 from nodebake.builder.sources.components import components_of, used_components
@@ -136,7 +136,7 @@ def _missing_debian(build: Build) -> Sequence[str]:
 
 def _changes(build: Build, _: Programs) -> Sequence[BakeWarning]:
     history.check_changes_without_secrets(build)
-    return ()
+    return site_version.warnings(history.with_base(build, build.ownership.history()))
 
 
 CHECKS = (

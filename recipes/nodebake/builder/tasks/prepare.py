@@ -6,7 +6,7 @@ from datetime import datetime
 from pathlib import Path
 
 from nodebake.builder.checks import advisories, endorsements
-from nodebake.builder.site import history, receipts, secret_files
+from nodebake.builder.site import history, receipts, secret_files, site_version
 from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.steps.admin import admin_files
 from nodebake.builder.util.locks import locked
@@ -66,6 +66,7 @@ def _warnings(build: Build) -> list[BakeWarning]:
             "(recipes/docs/git-and-ci.md)"
         )
         warnings.append(BakeWarning(Kind.NO_LOCK_FILE, text))
+    warnings += site_version.warnings(history.with_base(build, build.ownership.history()))
     warnings += history.revocation_warnings(build)
     warnings += build.cluster.warnings
     warnings += advisories.warnings(build.cluster)

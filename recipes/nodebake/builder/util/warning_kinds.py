@@ -300,6 +300,13 @@ class Kind(StrEnum):
     )
 
     NO_LOCK_FILE = ("no-lock-file", Group.BUILD, "", "the lock file of an existing cluster is missing")
+    SKIPPED_RELEASE = (
+        "skipped-release",
+        Group.BUILD,
+        "",
+        "the site has [skipped a release of Nodebake](upgrade-nodebake.md#clusters-with-04), so its cluster refuses "
+        "the update",
+    )
     OLD_SECURITY_INDEX = (
         "old-security-index",
         Group.BUILD,

@@ -24,9 +24,9 @@ from nodebake.agent.update.coordinator.main import Coordinator
 from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
 from nodebake.agent.update.machine import assessment
 from nodebake.protocol import paths
-from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.errors import InstallError, UpdateError
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.facts import REQUESTED, REVOKED, Facts, Topic
+from nodebake.protocol.facts import NODEBAKE, REQUESTED, REVOKED, Facts, Topic
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import CA, Keys, RotationStep
@@ -533,3 +533,15 @@ def test_a_rollback_without_undo_records_moves_only_machines(
 def test_a_stored_blob_that_the_content_service_has_changed_is_refused() -> None:
     with pytest.raises(UpdateError, match="has changed the blob"):
         stored_bundles.blob(Mock(send=Mock(return_value=b"forged")), "0" * 64)
+
+
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
+def test_a_rollback_returns_to_nodebake_0_5_but_not_to_0_4(site: Site, version: str) -> None:
+    site.facts[1] = {NODEBAKE: {"nodebake": version}}
+    site.finish(REKEYED)
+    if version == "0.4.0":
+        with pytest.raises(InstallError, match=r"cannot return to Nodebake 0\.4\.0"):
+            site.run(command.roll_back)
+    else:
+        site.run(command.roll_back)
+    assert site.target.is_rollback == (version == "0.5.0")

@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
+from nodebake.builder.commands.validate import run_checks
 from nodebake.builder.site import facts, history, site_version
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError
@@ -37,6 +38,28 @@ def test_only_an_older_nodebake_refuses_a_site(built: str, running: str, is_refu
         site_version.check(file, {"nodebake"})
         with pytest.raises(BakeError, match="accept=libc6,nodebake") if is_refused else nullcontext():
             site_version.check(file, {"libc6"})
+
+
+@pytest.mark.parametrize(
+    ("earlier", "since", "warns"),
+    [
+        ("0.4.0", None, True),
+        ("0.3.0 0.4.1", None, True),
+        ("0.4.0 0.6.0", None, True),
+        ("0.4.0 0.6.0", 2, False),
+        ("0.4.0 0.5.0", None, False),
+        ("0.3.0", None, False),
+    ],
+)
+def test_a_build_and_validate_warn_about_a_skipped_release(
+    earlier: str, since: int | None, warns: bool, tmp_path: Path
+) -> None:
+    for version in earlier.split():
+        file = build_with(version, tmp_path).cluster.file
+    host = Host(tmp_path)
+    assert ("[skipped-release]" in run_checks(host.create_build(file, since=since)).text) == warns
+    entries = host.update(file, since=since).host.progress.warning_log.entries
+    assert any("Update to Nodebake 0.5.0 first" in warning.text for warning in entries) == warns
 
 
 @pytest.mark.slow

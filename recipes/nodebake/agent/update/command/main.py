@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.facts import built_with
 from nodebake.protocol.rollout import Rollout
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.update_round import UpdateRound
@@ -22,7 +23,7 @@ from ...controller import inventory_configmap
 from ...etcd.member import removal
 from ...host import generations, identity
 from ...host.system import System
-from ...install import cluster_record, move_from_0_3
+from ...install import cluster_record, move_from_0_3, version_gap
 from .. import progress
 from ..bundle import open_bundle
 from ..coordinator import transitions
@@ -189,6 +190,8 @@ def _from_store(
         manifest = rounds[target.build.bundle]
         warnings = preflight.check_cluster(system, config_map.api, manifest, objects, has_new_keys=len(rounds) > 1)
     withdrawn, wanted = (node_files.facts(system, content, build) for build in (target.confirmed, target.build))
+    if target.is_rollback:
+        version_gap.check_rollback(built_with(wanted or {}))
     changes = plan.describe_target(target, withdrawn, wanted, with_data=options.with_data)
     return Proposal(target, rounds, objects, changes, warnings)
 
