@@ -228,9 +228,6 @@ def send_receipt(channel: Channel) -> None:
     result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=RECEIPT_S)
     if result.returncode == 0:
         channel.send(Frame.FILE, result.stdout)
-    elif b"invalid choice" in result.stderr:
-        reason = b"cannot get a receipt: this cluster's version of Nodebake writes none\n"
-        channel.send(Frame.ERROR, reason + b"  -> carry back the since= that `kubectl nodebake status` shows, if any")
     else:
         channel.send(Frame.ERROR, result.stderr.strip().rpartition(b"\n")[2].removeprefix(b"nodebake: "))
 

@@ -19,7 +19,6 @@ from tests.support.generations import target_after
 
 NAME = "north-receipt.json"
 CONTENT = '{\n "cluster": "north",\n "sequence": %s\n}'
-OLD_AGENT = "echo \"nodebake: error: argument COMMAND: invalid choice: 'receipt'\" >&2; exit 2"
 
 
 @dataclass
@@ -114,12 +113,12 @@ def test_full_media_keep_the_old_receipt_and_the_exit_code(
         workstation.run("receipt stick")
 
 
-def test_after_a_rollback_to_an_agent_without_receipts_the_number_is_shown(
+def test_a_rollback_without_a_receipt_shows_the_number_and_the_reason(
     workstation: Workstation, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert workstation.run("update rollback", agent=OLD_AGENT) == 0
+    assert workstation.run("update rollback", agent="echo 'nodebake: cannot read the target' >&2; exit 1") == 0
     output = capsys.readouterr()
-    assert "doit update since=2" in output.out and "writes none" in output.err and "invalid choice" not in output.err
+    assert "doit update since=2" in output.out and "cannot read the target" in output.err
 
 
 def test_a_machine_cannot_choose_the_directory(workstation: Workstation) -> None:

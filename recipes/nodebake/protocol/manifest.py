@@ -141,8 +141,10 @@ def verify(
     if not is_valid(public_key, base64.b64decode(tail[3]), signed[: tail.start(2)]):
         raise _refusal(ExitCode.BAD_SIGNATURE, "its signature is not valid", COPY_AGAIN)
     if is_from_0_3(signed):
-        remedy = "Build the file again with Nodebake 0.4. To update a cluster, run on the build host: doit update"
-        raise _refusal(ExitCode.REFUSED_GENERATION, "Nodebake 0.3 has built it, and 0.4 cannot use it", remedy)
+        remedy = "Build the file again with this version. To update a cluster, run on the build host: doit update"
+        raise _refusal(
+            ExitCode.REFUSED_GENERATION, "Nodebake 0.3 has built it, and later versions cannot use it", remedy
+        )
     if int(head[1]) != _format_of(head[2].decode())[0]:
         version = head[3].decode()
         raise _refusal(

@@ -55,7 +55,7 @@ def is_needed(system: System) -> bool:
 
 
 def check(system: System, artifact: Artifact) -> None:
-    """Raise InstallError if 0.3 has work left that 0.4 cannot continue."""
+    """Raise InstallError if 0.3 has work left that this version cannot continue."""
     is_control_plane = identity.identity(system).role == "control-plane"  # other machines may have an outdated rollout
     if system.exists(paths.ACTIVATION_UNIT) or (is_control_plane and _has_unfinished_rollout(system)):
         raise InstallError(
@@ -68,7 +68,7 @@ def check(system: System, artifact: Artifact) -> None:
             ExitCode.UNSAFE_VERSION,
             "cannot move this machine from Nodebake 0.3: the last update was rolled back or aborted, and the move"
             " would repeat its changes with no way back",
-            "return to Nodebake 0.3 and to the site as it was before the build with 0.4. Revert or correct those"
+            "return to Nodebake 0.3 and to the site as it was before the upgrade. Revert or correct those"
             " changes in the cluster file, and finish one update",
         )
     has_keys = system.exists(paths.INSTALLED) and system.exists(paths.KEY_STATE)

@@ -104,7 +104,7 @@ def of_machine(node: Node) -> list[tuple[str, str]]:
 
 
 def _logins(build: Build, conceal: Conceal) -> Facts:
-    """Return Topic.USERS and LOGINS. The console password is a user, so that the plans of older releases show it."""
+    """Return Topic.USERS and LOGINS. The console password counts as the user root."""
     cluster = build.cluster
     users = {user.name: conceal(user) for user in cluster.users}
     logins = {

@@ -290,7 +290,7 @@ def _pass_deadline(rollout: Rollout, seen: Observation) -> Rollout:
     if rollout.state == RolloutState.OFFERED:
         message = f"aborted: the update was not started within {rollout.deadline} s of the machines' last progress"
         return move(rollout, Trigger.PROBLEM, message)
-    # A drain would kill a hook. And the machines may go back to a version of Nodebake that releases no claims.
+    # A drain would kill a hook. And held claims keep their pods down, so the operator must learn of that at once.
     holds_machines = seen.helm.is_hook_running or (rollout.held_claims and not rollout.images)
     if rollout.restores_objects and holds_machines and not rollout.skips_objects:
         if rollout.waited <= rollout.timeout:
