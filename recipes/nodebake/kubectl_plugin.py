@@ -74,7 +74,7 @@ OPTIONS = (
 )
 WORKING_STATES = ("updating", "verifying", "committing", "rolling-back")
 PENDING_PHASES = ("preparing", "ready", "activating", "stale")
-PYTHON = "/opt/nodebake/current/bin/python3.13"
+PYTHON = "/opt/nodebake/current/bin/python3.*"  # a shell pattern: the payload has one Python, that of its Debian
 ON_HOST = ("/usr/bin/nsenter", "--target=1", "--mount", "--root", "--wd", "--")
 ROLLOUT = "configmap/nodebake-update"
 PUBLISHED = "nodebake-status"  # the ConfigMap that agent/status/published.py writes
@@ -454,6 +454,12 @@ def running_pod(kubectl: Kubectl, name: str, node: Any, *, is_restore: bool) -> 
             kubectl.run("delete the Job", "delete", "jobs,pods", selector, "--wait=false")
 
 
+def serve_command(source_bytes: int, words: Sequence[str]) -> list[str]:
+    """Return the command that reads the plug-in's source from standard input, and runs serve() on a machine."""
+    program = f"import sys; __name__ = 'machine'; exec(sys.stdin.buffer.read({source_bytes})); serve()"
+    return ["/bin/sh", "-c", f'exec {PYTHON} "$@"', "python", "-BIc", program, *words]
+
+
 @contextmanager
 def connected(kubectl: Kubectl, node: Any, words: Sequence[str]) -> Iterator[Channel]:
     """Yield a channel to serve(). The command's words are arguments of `kubectl exec`, so the audit log has them."""
@@ -461,8 +467,7 @@ def connected(kubectl: Kubectl, node: Any, words: Sequence[str]) -> Iterator[Cha
     source = Path(__file__).read_bytes()
     unit = ["/usr/bin/systemd-run", f"--unit={name}", "--quiet", "--collect", "--pipe", "--setenv=HOME=/root"]
     unit += ["--property=PrivateTmp=yes", "--working-directory=/var/tmp", "--setenv=OPENSSL_CONF=/dev/null"]
-    unit += [PYTHON, "-BIc", f"import sys; __name__ = 'machine'; exec(sys.stdin.buffer.read({len(source)})); serve()"]
-    unit += [word.replace("$", "$$") for word in words]  # systemd expands variables
+    unit += [word.replace("$", "$$") for word in serve_command(len(source), words)]  # systemd expands variables
     log(f"running on {node['metadata']['name']}")
     with running_pod(kubectl, name, node, is_restore=words[0] == "restore") as pod:
         command = [*kubectl.command, "exec", "--stdin", pod, "--", *ON_HOST, *unit]

@@ -5,6 +5,8 @@ import itertools
 import json
 import re
 import signal
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock, call
@@ -34,10 +36,20 @@ def test_it_knows_the_agents_options_python_and_output() -> None:
     assert {"--help", *re.findall(r"--[a-z-]+", usage)} == {*plugin.FLAGS, *plugin.OPTIONS, *own}
     assert f"[BUNDLE|{'|'.join(plugin.CONTROLS)}]" in usage
     assert set(plugin.PENDING_PHASES) == set(progress._PENDING_PHASES)
-    assert Path(plugin.PYTHON) == paths.PROGRAMS / PYTHON
+    assert (paths.PROGRAMS / PYTHON).full_match(plugin.PYTHON)
     line = re.findall(r'print\("(.*)"\)', inspect.getsource(progress.follow))[0]
     assert plugin.ROLLOUT_STARTED.search(f"{line}\n".encode())
     assert not plugin.ROLLOUT_STARTED.search(f"worker-1: {line}\n".encode())
+
+
+@pytest.mark.parametrize("name", ["python3.13", "python3.15"])
+def test_it_finds_the_python_of_any_payload(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / name).symlink_to(sys.executable)
+    monkeypatch.setattr(plugin, "PYTHON", plugin.PYTHON.replace(str(paths.PROGRAMS), str(tmp_path)))
+    source = "def serve(): print(sys.argv[1:])"
+    words = ["restore", "a b", "$HOME", "*"]
+    command = plugin.serve_command(len(source), words)
+    assert subprocess.run(command, input=source, capture_output=True, text=True).stdout == f"{words}\n"
 
 
 def test_an_upload_takes_no_space_once_its_bundle_is_stored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
