@@ -7,9 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.machine_python import OLDEST_VERSION, ON_OWN_PYTHON, PAYLOAD_VERSION, PLUGIN
+
 ROOT = Path(__file__).parent.parent
 BIN = Path(sys.executable).parent
 ON_MACHINES = [f"recipes/nodebake/{name}" for name in ("agent", "installer", "protocol", "kubectl_plugin.py")]
+ON_OLDEST = [str(path.relative_to(ROOT)) for path in (*ON_OWN_PYTHON, PLUGIN)]
 
 
 @pytest.mark.parametrize(
@@ -20,7 +23,8 @@ ON_MACHINES = [f"recipes/nodebake/{name}" for name in ("agent", "installer", "pr
         ("codespell",),
         ("lint-imports", "--no-cache"),
         ("mypy",),
-        pytest.param(("mypy", "--python-version=3.11", *ON_MACHINES), marks=pytest.mark.slow),
+        pytest.param(("mypy", f"--python-version={PAYLOAD_VERSION}", *ON_MACHINES), marks=pytest.mark.slow),
+        pytest.param(("mypy", f"--python-version={OLDEST_VERSION}", *ON_OLDEST), marks=pytest.mark.slow),
     ],
     ids=" ".join,
 )

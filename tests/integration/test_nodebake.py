@@ -55,7 +55,7 @@ from tests.support.needs import require
 from tests.support.plane import eventually
 
 OPENSSL = shutil.which("openssl")  # before a test changes PATH
-NODEBAKE = ["/usr/bin/python3", "-BI", str(overlays.AGENT)]
+NODEBAKE = [sys.executable, "-BI", str(overlays.AGENT)]
 PASSWORD = "pa55 w:ord/@x"
 CLIENT, SERVER = (f"var/lib/kubelet/pki/kubelet-{name}-current.pem" for name in ("client", "server"))
 APPARMOR = "/sys/module/apparmor/parameters/enabled"
@@ -1075,7 +1075,7 @@ from nodebake.agent.cli import main, status
 status.System = functools.partial(status.System, pathlib.Path({str(plane.root)!r}))
 sys.exit(main.main(["status"]))
 """
-    command = [*NODEBAKE[:2], "-c", script]
+    command = [os.path.realpath(sys.executable), "-BI", "-c", script]  # the other user may be unable to enter .venv
     result = subprocess.run(command, user=65534, group=65534, extra_groups=[], capture_output=True, text=True)
     assert (result.returncode, result.stderr) == (1, "")
     assert "cannot check whether first boot has finished" in result.stdout

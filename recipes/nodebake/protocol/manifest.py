@@ -142,9 +142,8 @@ def verify(
         raise _refusal(ExitCode.BAD_SIGNATURE, "its signature is not valid", COPY_AGAIN)
     if is_from_0_3(signed):
         remedy = "Build the file again with this version. To update a cluster, run on the build host: doit update"
-        raise _refusal(
-            ExitCode.REFUSED_GENERATION, "Nodebake 0.3 has built it, and later versions cannot use it", remedy
-        )
+        reason = "Nodebake 0.3 has built it, and later versions cannot use it"
+        raise _refusal(ExitCode.REFUSED_GENERATION, reason, remedy)
     if int(head[1]) != _format_of(head[2].decode())[0]:
         version = head[3].decode()
         raise _refusal(

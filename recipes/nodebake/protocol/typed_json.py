@@ -24,10 +24,8 @@ from types import NoneType, UnionType
 from typing import (
     Annotated,
     Any,
-    Generic,
     Literal,
     NamedTuple,
-    TypeVar,
     Union,
     cast,
     get_args,
@@ -37,7 +35,6 @@ from typing import (
 
 from .errors import AgentError
 
-_T = TypeVar("_T")
 _Convert = Callable[[Any], Any]
 
 _SCALARS: dict[type, tuple[type, ...]] = {str: (str,), bool: (bool,), int: (int,), float: (float, int)}
@@ -74,7 +71,7 @@ INLINE = Key("")  # the field is a record whose keys are in the enclosing object
 
 
 @dataclasses.dataclass(frozen=True)
-class Reader(Generic[_T]):
+class Reader[T]:
     """The reader of one kind of record.
 
     Attributes:
@@ -84,38 +81,38 @@ class Reader(Generic[_T]):
         required: Keys that every version has written. Without them the record is damaged, even if they have defaults.
     """
 
-    kind: type[_T]
+    kind: type[T]
     name: str
     remedy: str
     required: tuple[str, ...] = ()
 
-    def parse(self, text: str | bytes) -> _T:
+    def parse(self, text: str | bytes) -> T:
         """Return the record in a JSON text, or raise UnreadableRecord."""
         return self.convert(self._loads(text, "it"))
 
-    def read(self, file: Path) -> _T | None:
+    def read(self, file: Path) -> T | None:
         """Return the record in a file, or None if the file does not exist. Raise UnreadableRecord or OSError."""
         try:
             return self.parse(file.read_bytes())
         except FileNotFoundError:
             return None
 
-    def parse_values(self, data: Mapping[str, str]) -> _T:
+    def parse_values(self, data: Mapping[str, str]) -> T:
         """Return the record in a ConfigMap's data, where each key is a field and each value is JSON."""
         known = data.keys() & fields_of(cast(Any, self.kind))
         return self.convert({key: self._loads(data[key], f"the field {key}") for key in known})
 
-    def convert(self, value: object) -> _T:
+    def convert(self, value: object) -> T:
         """Return the record in parsed JSON, or raise UnreadableRecord."""
         try:
             for key in self.required:
                 if key not in _checked(value, dict):
                     raise _Mismatch("is missing", key)
-            return cast(_T, _converter(cast(Any, self.kind))(value))
+            return cast(T, _converter(cast(Any, self.kind))(value))
         except _Mismatch as mismatch:
             raise self.error(mismatch.describe()) from None
 
-    def at(self, name: str, remedy: str) -> Reader[_T]:
+    def at(self, name: str, remedy: str) -> Reader[T]:
         """Return the reader for the same kind of record in another place."""
         return dataclasses.replace(self, name=name, remedy=remedy)
 
@@ -130,9 +127,9 @@ class Reader(Generic[_T]):
             raise self.error(f"{subject} is not valid JSON") from None
 
 
-def parse_cached(reader: Reader[_T], text: str | bytes) -> _T:
+def parse_cached[T](reader: Reader[T], text: str | bytes) -> T:
     """Like reader.parse(), but remember large records, which several loops read. Do not change the result."""
-    return reader.parse(text) if len(text) < _LARGE else cast(_T, _cached_parse(reader, text))
+    return reader.parse(text) if len(text) < _LARGE else cast(T, _cached_parse(reader, text))
 
 
 _cached_parse = lru_cache(maxsize=12)(Reader.parse)

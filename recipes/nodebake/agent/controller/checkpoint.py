@@ -15,7 +15,7 @@ import json
 from dataclasses import dataclass
 from enum import StrEnum
 from http import HTTPStatus
-from typing import Any, NamedTuple, TypeVar, overload
+from typing import Any, NamedTuple, overload
 
 from nodebake.protocol.helm_records import REVISION_LABEL
 from nodebake.protocol.target import Build, ClusterTarget
@@ -26,8 +26,6 @@ from ..kube.client import METADATA, Api, get_object, try_call
 from . import inventory, inventory_configmap, object_record
 from .data_objects import holds_data
 from .object_record import AppliedObject
-
-_T = TypeVar("_T")
 
 LABEL = "nodebake.local/checkpoint"
 _KIND_LABEL = "nodebake.local/undo"
@@ -77,7 +75,7 @@ class _Index(NamedTuple):
     others: list[str]
 
 
-def undo_reader(kind: type[_T]) -> Reader[_T]:
+def undo_reader[T](kind: type[T]) -> Reader[T]:
     """Return a reader for Checkpoint.read(), which names the record and the remedy."""
     return Reader(kind, "an undo record", "Delete the record's Secret")
 
@@ -161,7 +159,7 @@ class Checkpoint:
     @overload
     def read(self, kind: Kind) -> dict[str, Json]: ...
     @overload
-    def read(self, kind: Kind, reader: Reader[_T]) -> dict[str, _T]: ...
+    def read[T](self, kind: Kind, reader: Reader[T]) -> dict[str, T]: ...
     def read(self, kind: Kind, reader: Reader[Any] = _JSON) -> dict[str, Any]:
         """Return title -> content of the undo records, or raise UnreadableRecord. `reader` is from undo_reader()."""
         selector = f"{REVISION_LABEL},{LABEL}={self._label},{_KIND_LABEL}={kind}"
@@ -200,6 +198,6 @@ class Checkpoint:
         self.api.call("DELETE", _SECRETS, query={"labelSelector": selector})
 
 
-def _located(reader: Reader[_T], secret: str) -> Reader[_T]:
+def _located[T](reader: Reader[T], secret: str) -> Reader[T]:
     remedy = f"To roll back without that record, run: kubectl -n {_NAMESPACE} delete secret {secret}"
     return reader.at(f"the undo record in the Secret {secret}", remedy)

@@ -12,11 +12,9 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, TypeVar
+from typing import IO
 
 from nodebake.protocol import linux
-
-_T = TypeVar("_T")
 
 log = logging.getLogger(__name__)
 
@@ -44,9 +42,9 @@ class Activity:
             raise TimeoutError(f"no progress for {_STALL_S} s")
 
 
-def call(function: Callable[[], _T], seconds: float) -> _T:
+def call[T](function: Callable[[], T], seconds: float) -> T:
     """Return the result of a function, or raise TimeoutError. A system call that hangs stays behind in its thread."""
-    future: Future[_T] = Future()
+    future: Future[T] = Future()
 
     def work() -> None:
         try:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import fcntl
 import logging
 import os
-from typing import TypeVar
 
 from nodebake.protocol import paths
 from nodebake.protocol.descent import FACTS_FILE, GENERATION_FILE, HEAD, MAX_BYTES, Head
@@ -26,7 +25,6 @@ from .system import System
 
 log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 _SOURCE = HEAD.at(paths.CREDENTIALS_SOURCE, APPLY_AGAIN)
 _HIGHEST = HEAD.at(
     paths.HIGHEST_GENERATION,
@@ -130,7 +128,7 @@ def held_under(system: System) -> int | None:
     return int(text) if text.isdecimal() else None
 
 
-def _if_readable(system: System, reader: Reader[_T]) -> _T | None:
+def _if_readable[T](system: System, reader: Reader[T]) -> T | None:
     """Read the file whose path is the reader's name."""
     try:
         return system.load(reader.name, reader, MAX_BYTES)

@@ -13,12 +13,10 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.typed_json import Reader, parse_cached
-
-_T = TypeVar("_T")
 
 log = logging.getLogger(__name__)
 
@@ -106,7 +104,7 @@ class System:
         data = self.read(name, limit, tail=tail)
         return None if data is None else data.decode(errors="replace")
 
-    def load(self, name: str, reader: Reader[_T], limit: int = 4 << 20) -> _T | None:
+    def load[T](self, name: str, reader: Reader[T], limit: int = 4 << 20) -> T | None:
         """Return the record in a file, or None if the file is missing or hidden from this user.
 
         Raises:

@@ -11,7 +11,6 @@ from contextlib import closing
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 from pathlib import Path
-from typing import TypeVar
 
 from nodebake.protocol.daemons import API_PORT
 
@@ -22,7 +21,6 @@ _MAX_SKEW_S = 10  # a larger difference between two clocks causes a warning; API
 _RESOLVERS = ("/run/systemd/resolve/resolv.conf", "/etc/resolv.conf")
 _TIMEOUT_S = 5.0  # longer than the kernel searches for a machine that is off, so that the error is always the same
 NO_CHECK_TIME = ssl.VerifyFlags(0x200000)  # X509_V_FLAG_NO_CHECK_TIME (OpenSSL); Python has no name for it
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True)
@@ -80,7 +78,7 @@ def clock_warnings(servers: Iterable[ApiServer], authority: Path) -> list[str]:
     return warnings
 
 
-def _in_parallel(check: Callable[[ApiServer], _T], servers: Iterable[ApiServer]) -> list[_T]:
+def _in_parallel[T](check: Callable[[ApiServer], T], servers: Iterable[ApiServer]) -> list[T]:
     with ThreadPoolExecutor(16) as pool:
         return list(pool.map(check, servers))
 

@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
-from typing import Generic, NoReturn, TypeVar
+from typing import NoReturn
 
 from nodebake.protocol.types import Json
 
@@ -17,11 +17,10 @@ from .client import Api, ApiError
 
 log = logging.getLogger(__name__)
 
-Cached = TypeVar("Cached")
 _UNSERVED_RETRY_S = 60
 
 
-class Informer(Generic[Cached]):
+class Informer[Cached]:
     """A cache of a collection: object name -> the relevant part of the object.
 
     In a collection of all namespaces, names are not unique. There, the name of an object is NAMESPACE/NAME.

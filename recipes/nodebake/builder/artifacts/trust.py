@@ -17,13 +17,13 @@ from nodebake.builder.util.installation import PACKAGE
 FOLDER = "/etc/nodebake-trust"
 _PACKAGE = "/usr/local/lib/nodebake-trust/nodebake"  # beside check-seed
 _PROTOCOL = ("archive", "errors", "exit_codes", "manifest", "media")
-_MODULES = ("installer/trusted_seed.py", *(f"protocol/{name}.py" for name in _PROTOCOL))
+MODULES = ("installer/trusted_seed.py", *(f"protocol/{name}.py" for name in _PROTOCOL))
 
 
 def files(cluster: Cluster, secrets: Secrets) -> list[File]:
     return [
         *overlays.render(overlays.OVERLAYS / overlays.TRUST, {}),
-        *(File(f"{_PACKAGE}/{name}", data=(PACKAGE / name).read_bytes()) for name in _MODULES),
+        *(File(f"{_PACKAGE}/{name}", data=(PACKAGE / name).read_bytes()) for name in MODULES),
         File(f"{FOLDER}/{cluster.name}.pub", data=secrets.signing.public_pem),
     ]
 

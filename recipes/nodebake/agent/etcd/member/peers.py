@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, replace
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlsplit
 
 from nodebake.protocol.daemons import ETCD_CLIENT_PORT, ETCD_PEER_PORT, ETCD_STATE_PORT
@@ -31,7 +31,6 @@ _CONNECT_S = 4.0
 _ANSWER_S = {STATE: 15.0, CANDIDATES: 300.0}  # for the candidates, the machine reads whole databases
 _MAX_MESSAGE = 1 << 18  # bytes
 _CONNECTIONS = 256  # maximum number of open connections; further connections are closed
-_T = TypeVar("_T")
 
 
 def survey(local: MemberState, credentials: Credentials) -> dict[str, Answer]:
@@ -47,9 +46,9 @@ def _checked(url: str, answer: Answer) -> Answer:
     return answer if isinstance(answer, str) or answer.roster.get(answer.name) == url else "sends an invalid response"
 
 
-def ask(
-    urls: Iterable[str], request: bytes, parse: Callable[[bytes], _T], credentials: Credentials
-) -> dict[str, _T | str]:
+def ask[T](
+    urls: Iterable[str], request: bytes, parse: Callable[[bytes], T], credentials: Credentials
+) -> dict[str, T | str]:
     """Send a request to these machines at the same time. Return peer URL -> parsed answer, or why there is none."""
     context = credentials.context(ssl.PROTOCOL_TLS_CLIENT)
     with ThreadPoolExecutor(16) as pool:
@@ -62,7 +61,7 @@ def client(url: str, credentials: Credentials) -> Etcd:
     return Etcd(credentials, f"https://{urlsplit(url).hostname}:{ETCD_CLIENT_PORT}")
 
 
-def _ask_machine(url: str, request: bytes, parse: Callable[[bytes], _T], context: ssl.SSLContext) -> _T | str:
+def _ask_machine[T](url: str, request: bytes, parse: Callable[[bytes], T], context: ssl.SSLContext) -> T | str:
     host = urlsplit(url).hostname or ""
     answer = b""
     try:
