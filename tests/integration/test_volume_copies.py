@@ -52,15 +52,6 @@ pytestmark = [pytest.mark.built, pytest.mark.needs("root", "ip", "nft", "age")]
 long = pytest.mark.long
 
 ENDLESS = "sh -c 'truncate -s 1T {0}/big; tar -C {0} -c big | head -c 512; exec cat /dev/urandom'"
-CHOICE_OF_0_4 = """
-import pathlib, sys
-from nodebake.agent.cli.restore import _choose_copy
-from nodebake.agent.host.system import System
-from nodebake.agent.volumes import catalog, repository
-system = System(pathlib.Path(sys.argv[1]))
-assert repository.names_at_target(system) == {repository.of_keys(system)[-1].name}, "it would refuse to write"
-print(_choose_copy(catalog.read(system), "shop/files", sys.argv[2]).id)
-"""
 
 
 def run(*command: str | Path) -> None:
@@ -578,18 +569,10 @@ def test_the_copies_of_0_4_keep_their_place_also_after_a_rollback(disk_site: Sit
             tags = {"claim": "shop/files", "uid": uid, "kind": "idle-files", "run": str(number)}
             return destination.save([archive], "shop_files.tar", tags)
 
-    def choice_of_0_4(copy_id: str = "") -> str:
-        command = [sys.executable, "-P", "-c", CHOICE_OF_0_4, site.system.root, copy_id]
-        result = subprocess.run(command, env={"PYTHONPATH": str(site.folder / "0.4/recipes")}, capture_output=True)
-        return (result.stdout + result.stderr).decode().strip()
-
-    PREVIOUS.extract(site.folder / "0.4")
     before_update = copy_as_0_4(1)
-    assert choose(site) == choice_of_0_4() == before_update
+    assert choose(site) == before_update
     after_update = changed(site)
     assert choose(site) == after_update.id
-    assert "may be among those that cannot be read" in choice_of_0_4()
-    assert choice_of_0_4(before_update).startswith(before_update)
 
     after_rollback = copy_as_0_4(2)
     assert choose(site) == after_rollback

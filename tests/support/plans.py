@@ -120,6 +120,7 @@ class Site:
             "update.command.control.time": Mock(),
             "update.command.data_rollback.masters": MagicMock(),
             "update.command.data_rollback.Checkpoint": self._checkpoint,
+            "update.command.main.masters": MagicMock(),
             "update.command.machine_list.read": lambda system: MANIFEST,
             "update.command.commit.backups": self.backups,
             "update.command.commit.readiness": self.readiness,

@@ -34,7 +34,7 @@ from ..kube import masters
 from ..kube.client import Api
 from ..update.command import control
 from ..update.machine import behind
-from ..volumes import added_images, catalog, survey
+from ..volumes import added_images, catalog, node, survey
 from ..volumes.directory import LocalVolume
 from ..volumes.repository import Repository
 from . import bundles, control_planes, interim, nodes, plan, retired_keys, site_claims, typed_target
@@ -98,10 +98,11 @@ def restore(system: System, options: Options) -> None:
             if installed.generation.number < index.generation:  # the site's own agent has other keys and programs
                 os.execv(paths.NODEBAKE, [paths.NODEBAKE, "restore", "site", *_without(options.omitted)])  # noqa: S606
             control_planes.restore_etcd(system, index, progress, options.absent)
-            with _opened_catalog(system) as found:
-                claims = _restore_applications(system, found, progress, options)
-            if restored := [claim.name for claim in claims if claim.fate == Fate.RESTORED]:
-                after_restore(system, restored)
+            with masters.connect(system, "nodebake:restore") as api, node.connections(api, is_restore=True):
+                with _opened_catalog(system) as found:
+                    claims = _restore_applications(system, found, progress, options)
+                if restored := [claim.name for claim in claims if claim.fate == Fate.RESTORED]:
+                    after_restore(system, restored)
             system.path(paths.SITE_RESTORE).unlink()
             left_out = [claim.name for claim in claims if claim.fate == Fate.LEFT_OUT]
             _confirm_target(system, options, left_out)
@@ -219,10 +220,10 @@ def _restore_claims(api: Api, found: catalog.Catalog, progress: Progress, option
 def _set_interim_data_aside(system: System, api: Api, options: Options) -> None:
     """Set the empty cluster's volumes aside. The site is whole without this step, so a failure only names the place."""
     volumes = interim.pending(system)
-    for path, node in list(volumes.items()):
-        action = partial(interim.set_aside, api, path, node)
-        if node in options.absent or not _report("set the empty cluster's data aside", action):
-            print(f"The empty cluster's data stays on {node} in {path}")
+    for path, machine in list(volumes.items()):
+        action = partial(interim.set_aside, api, path, machine)
+        if machine in options.absent or not _report("set the empty cluster's data aside", action):
+            print(f"The empty cluster's data stays on {machine} in {path}")
         del volumes[path]
         interim.remember(system, volumes)
 

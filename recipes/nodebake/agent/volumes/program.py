@@ -67,9 +67,8 @@ class Program:
         self._reader.join(5)  # a child of the program may keep the pipe open
         return code
 
-    def end_input(self, seconds: float) -> None:
-        """Close standard input, and give the program time to end by itself."""
-        self.input.close()
+    def wait_for_errors(self, seconds: float) -> None:
+        """Give a program that is ending time to write the rest of standard error."""
         self._reader.join(seconds)
 
     def last_errors(self, limit: int = 400) -> str:

@@ -117,7 +117,7 @@ def _salvage_snapshots(contents: Contents, repository: Repository) -> None:
             return entry
         snapshot = new_ids.get(entry.taken.snapshot, entry.taken.snapshot)
         log.warning("the copy %s of %s has lost data", snapshot[:8], entry.claim)
-        return replace(entry, taken=replace(entry.taken, snapshot=snapshot, fingerprint="", memo="", doubt=DAMAGED))
+        return replace(entry, taken=replace(entry.taken, snapshot=snapshot, fingerprint="", doubt=DAMAGED))
 
     def with_salvaged(moment: Moment) -> Moment:
         entries = list(map(salvaged, moment.entries))

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -16,7 +17,7 @@ from nodebake.protocol.errors import AgentError
 from ..host.system import System
 from ..kube import masters
 from ..kube.client import Api
-from . import catalog, proofs, schedule, session, survey, turn, upkeep
+from . import catalog, node, proofs, schedule, session, survey, turn, upkeep
 from .moment import ObjectsOutcome, Outcome, Saver
 from .schedule import Job
 from .session import Session
@@ -56,7 +57,7 @@ def save(
         return
     problem = "another control plane has taken over the backup target"
     try:
-        with session.writing(system) as opened:
+        with _writing(system) as opened:
             jobs = [replace(job, keeping=keeping) for job in schedule.requested(opened, names, before)]
             for outcome in _run(opened, jobs):
                 missing.pop(outcome.name, None)
@@ -84,7 +85,7 @@ def save_due(system: System) -> Iterator[AnyOutcome]:
     Raises:
         TakenError: Another process works at the target, or this run has given way to one.
     """
-    with session.writing(system, is_scheduled=True) as opened:
+    with _writing(system, is_scheduled=True) as opened:
         yield from _run(opened, schedule.due(opened), partial(schedule.due, opened))
         if not opened.should_end.is_set():
             if upkeep.is_check_due(opened.contents, upkeep.CLUSTER):
@@ -96,7 +97,7 @@ def save_due(system: System) -> Iterator[AnyOutcome]:
 
 def check(system: System) -> list[str]:
     """Read all copies, repair the repositories, and delete what has expired. Return the problems that remain."""
-    with session.writing(system) as opened:
+    with _writing(system) as opened:
         contents = opened.contents
         jobs = [replace(schedule.upkeep_only(job), is_thorough=True) for job in schedule.everything(opened)]
         before = set(catalog.listed_copies(contents))
@@ -114,6 +115,12 @@ def check(system: System) -> list[str]:
         problems += upkeep.read_the_rest(contents)
         contents.require_turn()  # otherwise some jobs have not run
         return list(filter(None, [*Record.read(opened.api).untended.values(), session.damage(contents), *problems]))
+
+
+@contextmanager
+def _writing(system: System, *, is_scheduled: bool = False) -> Iterator[Session]:
+    with session.writing(system, is_scheduled=is_scheduled) as opened, node.connections(opened.api, is_restore=False):
+        yield opened
 
 
 def _is_chosen(claim: Claim, names: Collection[str] | None) -> bool:

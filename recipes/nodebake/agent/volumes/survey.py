@@ -83,7 +83,6 @@ class Result:
         copied: The time of the last copy.
         is_consistent: Whether that copy is consistent.
         last_good: The description of the last good copy, or "".
-        plan: ClusterTarget.completed_plan at the beginning of the last copy. Version 0.4.0 needs it after a rollback.
         doubt: Why the last copy is not consistent, with the remedies, or "".
         unfinished_since: The beginning of the attempts whose data the next attempt can use, or 0.
         interval_s: The seconds between the copies of the claim's namespace, or 0 if they are unknown.
@@ -95,7 +94,6 @@ class Result:
     copied: float = 0
     is_consistent: bool = True
     last_good: str = ""
-    plan: int = 0
     doubt: str = ""
     unfinished_since: float = 0
     interval_s: float = 0

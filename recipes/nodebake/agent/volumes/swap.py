@@ -4,7 +4,7 @@ That takes many renames on a mount point. A record therefore precedes the first 
 a recorded swap before it does anything else. So neither the volume nor any replaced data is ever a part of a whole.
 
 A record whose source begins with WHOLE has nothing left to move. It says that the held volume's data is complete, and
-which restore has put it there. Version 0.4.0 takes it for an interrupted swap, and so can release the volume too.
+which restore has put it there.
 """
 
 from __future__ import annotations

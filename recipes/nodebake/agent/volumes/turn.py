@@ -72,8 +72,8 @@ class Turn:
             self.should_end.set()
 
     def is_in(self, record: Record) -> bool:
-        """Return whether the record names this process. Version 0.4.0 changes only the holder."""
-        return (record.holder, record.token) == (identity(self._system).node, self._token)
+        """Return whether the record names this process."""
+        return record.token == self._token
 
     def wait_for(self, api: Api) -> None:
         """Take the turn when it is free, or when its holder is silent. That is timed here, because clocks differ."""

@@ -24,7 +24,7 @@ from nodebake.agent.volumes import (
     containers,
     expiry,
     keeper,
-    on_node,
+    replacement,
     scan,
     set_aside,
     still,
@@ -74,7 +74,7 @@ class Node:
 
     def take(self, *volumes, read=None, way_back=1):
         """Return the keeper's results, and the readings if there is a reader."""
-        images = [still.Volume(Path(path).name, Directory(self.system, path), "", "", 0) for path in volumes]
+        images = [still.Volume(Path(path).name, Directory(self.system, path), "", False, 0) for path in volumes]
         keeping = Keeper(self.system, way_back, {image.name: image.directory for image in images})
         if read is None:
             still.keep_all(self.system, images, 20, keeping)
@@ -93,7 +93,7 @@ class Node:
         return clone_finder._answer(self.system, question, expiry.entries(self.system))
 
     def restore(self, path, result):
-        on_node.replace_data(self.system, LocalVolume("pv", "", path, 0), "", None, earlier=result.name)
+        replacement.replace_data(self.system, LocalVolume("pv", "", path, 0), "", None, earlier=result.name)
 
     def data(self, path, result):
         return Directory(self.system, path).work / result.name

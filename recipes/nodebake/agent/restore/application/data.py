@@ -13,7 +13,7 @@ from ...host.log import printable
 from ...kube.as_node import is_ready
 from ...kube.client import Api, get_object
 from ...kube.resources import NODES
-from ...volumes import node, recall, restore, series
+from ...volumes import node_program, recall, restore, series
 from ...volumes.directory import LocalVolume
 from ...volumes.namespace_restores import Progress
 from ...volumes.recall import Kept
@@ -206,7 +206,7 @@ class _Claim:
         return facts
 
     def _find_deleted(self, facts: _Facts, taken: str) -> None:
-        node.wait_for(lambda: {} if self._has_stale_volume() else {"is_released": True})
+        node_program.wait_for(lambda: {} if self._has_stale_volume() else {"is_released": True})
         found, doubts = recall.find(self._api, self._name)
         deleted = [kept for kept in found if kept.entry.is_deleted]
         own = [kept for kept in deleted if kept.entry.uid in self._uids or kept.entry.name == taken]

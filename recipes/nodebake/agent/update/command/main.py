@@ -24,6 +24,8 @@ from ...etcd.member import removal
 from ...host import generations, identity
 from ...host.system import System
 from ...install import cluster_record, move_from_0_3, version_gap
+from ...kube import masters
+from ...volumes import node
 from .. import progress
 from ..bundle import open_bundle
 from ..coordinator import transitions
@@ -228,7 +230,11 @@ def _propose(
     objects = removal_plan.create(
         system, target, proposal.objects, staying, options.reinstalled, options.accepted_losses
     )
-    with offered(system, config_map, rollout, may_halt=target.is_rollback and not options.dry_run) as offer:
+    with (
+        offered(system, config_map, rollout, may_halt=target.is_rollback and not options.dry_run) as offer,
+        masters.connect(system) as api,
+        node.connections(api, is_restore=target.is_rollback),
+    ):
         reports = wait_until_prepared(config_map, content, offer)
         preflight.check_machines(rounds[0], reports, offer, action)
         review = Review(system, config_map, content, proposal, options, objects=objects, offer=offer, reports=reports)

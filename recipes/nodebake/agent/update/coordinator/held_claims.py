@@ -13,7 +13,7 @@ from ...host.log import abbreviate, printable
 from ...host.system import System
 from ...kube import masters
 from ...kube.client import Api
-from ...volumes import downtime
+from ...volumes import downtime, node
 from . import image_digests, listing, newer_pods
 
 COMMAND = "kubectl nodebake update rollback --with-data"
@@ -43,5 +43,6 @@ def release(system: System, rollout: Rollout) -> str:
         if waiting and not rollout.skips_objects:
             return f"waiting until the withdrawn update's pods have ended: {printable(abbreviate(waiting), 400)}"
         if names := sorted(held(api).intersection(rollout.held_claims)):
-            downtime.end(api, names)
+            with node.connections(api, is_restore=True):
+                downtime.end(api, names)
     return ""
