@@ -23,6 +23,7 @@ from nodebake.agent.kube.client import MERGE, ApiError
 from nodebake.agent.status import applications, running
 from nodebake.agent.status.overview import Kind, Overview
 from nodebake.agent.volumes import downtime, namespace_restores, survey
+from nodebake.agent.volumes.hold_owner import Hold, Owner
 from nodebake.protocol import claims
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.exit_codes import ExitCode
@@ -147,7 +148,7 @@ def test_deleted_applications_and_unfinished_restores_are_problems(site: Site, m
     site.plane.control_plane.call("DELETE", f"{secrets}/web.v1")
     api.call("DELETE", "/api/v1/namespaces/plain")
     monkeypatch.setattr(namespace_restores, "read", lambda _: {"begun": None})
-    monkeypatch.setattr(downtime, "unfinished", lambda _: {"plain/data": "the command"})
+    monkeypatch.setattr(downtime, "unfinished", lambda _: {"plain/data": Hold(Owner.CLAIM, "the command")})
     restore, held, release, namespace = texts(site, *kinds).splitlines()
     assert "plain/data is not finished" in held and held.endswith("the command")
     assert restore.endswith("restore namespace begun")

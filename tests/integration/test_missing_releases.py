@@ -18,7 +18,9 @@ from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE
 from nodebake.agent.update.command import missing_plan, saved_data
 from nodebake.agent.update.command.missing_plan import MissingPlan
+from nodebake.agent.volumes import choice
 from nodebake.agent.volumes.collector import Collector
+from nodebake.agent.volumes.hold_owner import Owner
 from nodebake.builder.model.cluster import HelmChart, ManifestFile
 from nodebake.builder.model.resources import resource
 from nodebake.protocol.errors import AgentError, UpdateError
@@ -165,9 +167,9 @@ def test_restored_records_are_managed_as_before_and_only_a_plan_upgrades_them(st
 
     confirm_target(stand, new, target_for(stand, new))
     with pytest.raises(AgentError, match="update pause"):
-        saved_releases.require_no_update(stand.admin)
+        choice.require_no_update(stand.admin, Owner.NAMESPACE)
     update(stand, new)
-    saved_releases.require_no_update(stand.admin)
+    choice.require_no_update(stand.admin, Owner.NAMESPACE)
     assert statuses(stand, "blog") == ["superseded", "deployed"] and not stand.found(hook)
     assert "ConfigMap blog/extra" not in object_record.get(stand.admin).removed
 

@@ -10,7 +10,6 @@ import re
 import shutil
 import signal
 import subprocess
-import sys
 import threading
 import time
 import uuid
@@ -24,7 +23,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.cli import copies as commands
-from nodebake.agent.cli import restore_source, start_over
+from nodebake.agent.cli import start_over
 from nodebake.agent.etcd import backup_target, backups, database, uploads
 from nodebake.agent.host import generations
 from nodebake.agent.host.files import write_atomic
@@ -34,14 +33,13 @@ from nodebake.agent.metrics import copies as metrics
 from nodebake.agent.metrics.gauges import exposition
 from nodebake.agent.restore import after_restore, bundles
 from nodebake.agent.status import copies as status
-from nodebake.agent.volumes import catalog, objects, repository, save, session, survey, transfer, turn
+from nodebake.agent.volumes import catalog, choice, objects, repository, save, session, survey, transfer, turn
 from nodebake.agent.volumes.moment import Outcome
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import claims, paths
 from nodebake.protocol.errors import AgentError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
 from tests.lab.outside import Host
-from tests.lab.previous_release import PREVIOUS
 from tests.support import backup_programs, runbook, s3, samples, volume_nodes
 from tests.support.copy_site import Site, mounted
 from tests.support.generations import target_after
@@ -60,8 +58,10 @@ def run(*command: str | Path) -> None:
 
 def choose(site: Site, copy_id: str = "", system: System | None = None) -> str:
     """Return the ID of the copy that a restore of shop/files takes."""
-    with restore_source.at_target(system or site.system, site.plane.admin, "shop/files", copy_id) as copy:
-        return copy.id
+    with ExitStack() as stack:
+        return choice.at_target(
+            system or site.system, survey.Record.read(site.plane.admin), "shop/files", copy_id, stack
+        ).id
 
 
 def changed(site: Site, name: str = "shop/files", size: int = 100_000) -> repository.Copy:

@@ -22,6 +22,7 @@ from nodebake.protocol.types import Json
 from tests.support.plans import Site
 
 _TIME = datetime(2027, 1, 4, 8, 30, tzinfo=UTC)
+_REPOSITORY = Mock(is_retired=False)
 _ON_NODE = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["worker-1"]}]}
 
 
@@ -63,7 +64,7 @@ class ClaimData:
             "before_update.take": self._take,
             "before_update.find": self._find,
             "catalog.opened": self._open_catalog,
-            "downtime.begin": lambda api, names, command: site.held.update(dict.fromkeys(names, command)),
+            "downtime.begin": lambda api, names, hold: site.held.update(dict.fromkeys(names, hold)),
             "downtime.describe": lambda api, names: [f"stops and starts again: {name}" for name in names],
             "restore.inspect": self._inspect,
             "restore.replace": self._replace,
@@ -95,7 +96,9 @@ class ClaimData:
             return None
         if self.target_problem:
             return moment.Outcome(name, None, self.target_problem, "0 of yesterday")
-        copy = Copy(f"copy{number}", name, _TIME, 10**6, Kind.APPLICATION, "", False, None, "1", "worker-1", Mock())
+        copy = Copy(
+            f"copy{number}", name, _TIME, 10**6, Kind.APPLICATION, "", False, None, "1", "worker-1", _REPOSITORY
+        )
         self.copies.append(copy)
         return moment.Outcome(name, copy)
 

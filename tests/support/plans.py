@@ -14,6 +14,7 @@ from nodebake.agent.content.index import Entry
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.update.command import control
 from nodebake.agent.update.command import main as command
+from nodebake.agent.volumes.hold_owner import Hold
 from nodebake.agent.volumes.survey import Claim
 from nodebake.builder.formats.archive import Blob
 from nodebake.protocol import paths, update_round
@@ -59,7 +60,7 @@ class Site:
         self.claims: list[Claim] = []
         self.describe_nodes = Mock(return_value=[])
         self.records: dict[int, dict[str, Json]] = {}
-        self.held: dict[str, str] = {}
+        self.held: dict[str, Hold] = {}
         self._patch = patch
         self._blobs: dict[str, bytes] = {}
         self._etcd: dict[str, str] = {}

@@ -8,7 +8,7 @@ from pathlib import Path
 from nodebake.protocol.errors import UsageError
 
 from ..host.system import System
-from . import restore_claim, restore_namespace
+from . import restore_namespace
 from .requirements import local_content_service
 from .update import exit_on_signals
 
@@ -45,6 +45,9 @@ def restore(
     if subject != "site":
         if target or absent:
             raise UsageError("the restore of a claim has no --target or --without", "Remove the option")
+        local_content_service()
+        from . import restore_claim  # needs `cryptography`, which only control planes have
+
         exit_on_signals()
         if cancel:
             restore_claim.cancel(subject, dry_run=dry_run, yes=yes)

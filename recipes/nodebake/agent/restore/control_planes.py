@@ -28,7 +28,7 @@ from ..host.identity import identity
 from ..host.system import System
 from ..install import cluster_record
 from ..update.machine import behind, early_keys, new_machine, offers
-from . import retired_keys
+from ..volumes import choice
 from .bundles import Index
 from .progress import Progress, wait
 
@@ -154,7 +154,7 @@ def _verify(system: System, file: Path, index: Index) -> None:
     remedy = "Choose another backup of etcd from `sudo nodebake backup list`, and add: --copy NAME"
     try:
         with backups.opened(file) as snapshot:
-            if not (backups.has_current_key(file) or retired_keys.are_trusted(f"etcd's backup {file.name}")):
+            if not (backups.has_current_key(file) or choice.ask_about_retired_key(f"etcd's backup {file.name}")):
                 raise AgentError(f"cannot restore {file.name}: nobody has accepted its retired key", remedy)
             installation = database.installation(snapshot)
             finished = cluster_record.in_snapshot(snapshot).finished

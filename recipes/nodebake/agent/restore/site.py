@@ -16,7 +16,6 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import PurePosixPath
-from typing import TypeVar
 
 from nodebake.protocol import paths
 from nodebake.protocol.claims import is_active
@@ -34,10 +33,10 @@ from ..kube import masters
 from ..kube.client import Api
 from ..update.command import control
 from ..update.machine import behind
-from ..volumes import added_images, catalog, node, survey
+from ..volumes import added_images, catalog, choice, node, survey
 from ..volumes.directory import LocalVolume
 from ..volumes.repository import Repository
-from . import bundles, control_planes, interim, nodes, plan, retired_keys, site_claims, typed_target
+from . import bundles, control_planes, interim, nodes, plan, site_claims, typed_target
 from .after_restore import after_restore
 from .bundles import Index
 from .progress import Progress, wait
@@ -45,7 +44,6 @@ from .site_claims import Fate, Outcome, SiteClaims
 
 log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 
 _SETTLE_S = 300  # for restored applications to start, and for new machines to finish their installation
 _RETRY_S = 15
@@ -201,10 +199,7 @@ def _restore_applications(
 def _restore_claims(api: Api, found: catalog.Catalog, progress: Progress, options: Options) -> list[Outcome]:
     """Print and return an outcome for each claim of the cluster, and for those that only the target knows."""
     bound = {claim.name: claim for claim in survey.read(api, True)}
-    needed = [copy for copy in found.last_good_copies() if copy.name in bound and copy.name not in options.omitted]
-    retired = [copy.name for copy in needed if copy.repository.is_retired]
-    is_trusted = not retired or retired_keys.are_trusted(f"the copies of {', '.join(retired)}")
-    claims = SiteClaims(api, found, survey.Record.read(api).targets, options.omitted, is_trusted, options.again)
+    claims = SiteClaims(api, found, options.omitted, options.again)
     outcomes = []
     for name, claim in bound.items():
         failure = Outcome(name, Fate.MISSING, f"of this error. To choose other data, run: sudo nodebake restore {name}")
@@ -254,7 +249,7 @@ def _with_waiting_pods(system: System, names: Collection[str], absent: Collectio
     return waiting
 
 
-def _attempt(verb: str, action: Callable[[], _T]) -> _T | None:
+def _attempt[T](verb: str, action: Callable[[], T]) -> T | None:
     """Return an action's result, or None after an error. Try twice, because nodes have only just joined."""
     for pause_s in (0, _RETRY_S):
         time.sleep(pause_s)
@@ -275,7 +270,7 @@ def _report(verb: str, action: Callable[[], str]) -> bool:
 
 def _restore_images(repository: Repository | None = None) -> str:
     names = []
-    if repository and (not repository.is_retired or retired_keys.are_trusted("the copies of the added images")):
+    if repository and (not repository.is_retired or choice.ask_about_retired_key("the copies of the added images")):
         names = added_images.restore(share_payloads.wait_for_content_service(), repository)
     return f"added images: restored {abbreviate(names) or 'none'}"
 

@@ -74,8 +74,8 @@ class _Reader:
 
     def _check_restores(self) -> None:
         held = defaultdict(list)
-        for claim, command in downtime.unfinished(self._api).items():
-            held[command].append(claim)
+        for claim, hold in downtime.unfinished(self._api).items():
+            held[hold.command].append(claim)
         for namespace in namespace_restores.read(self._api):
             command = namespace_restores.command(namespace)
             text = f"the restore of the namespace {namespace} is not finished. To finish it: {command}"

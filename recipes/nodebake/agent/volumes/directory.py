@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import IO
 from urllib.parse import quote
 
-from nodebake.protocol import claims, paths
+from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
@@ -36,7 +36,6 @@ from ..host.system import System, run_checked
 
 RESERVED = "lost+found"  # on a disk of its own, the only place beside the data that applications tolerate
 EXISTING = "existing"  # for `nodebake restore --copy`: the data of an inherited volume
-DOWNTIME = "nodebake.local/finish-restore-with"  # an annotation of a PersistentVolume. See downtime.py
 _MARK = "trusted.nodebake.bound"  # pods can neither read nor write this namespace
 _HELD = "held"  # the mark of a mount point that must be held again after a reboot
 _MAX_NAME = 255  # bytes in a file name
@@ -236,11 +235,6 @@ class Directory:
             if error.errno != errno.ENOTSUP:  # as on NFS, whose data does not get lost with this node
                 raise
         files.fsync(directory)
-
-
-def finishing_command(volume: Json) -> str:
-    """Return the command that finishes the restore of a PersistentVolume, or "" if none has begun."""
-    return claims.annotations_of(volume).get(DOWNTIME, "")
 
 
 def declared(system: System) -> list[str]:

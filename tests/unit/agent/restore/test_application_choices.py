@@ -6,9 +6,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.cli import restore_source
 from nodebake.agent.controller.inventory import title
 from nodebake.agent.restore.application import data, main, moments, plan, pods, work
+from nodebake.agent.volumes import choice
 from nodebake.agent.volumes.index import Moment
 from nodebake.agent.volumes.namespace_restores import Progress
 from nodebake.agent.volumes.objects import Objects
@@ -85,7 +85,7 @@ def test_the_plan_names_a_newer_copy_than_that_of_the_moment(monkeypatch):
     for copy, has_newer in zip(copies, (True, False), strict=True):
         saved = moments.Saved(Moment(copy.run, "shop", 0), {}, (), {"shop/db": copy})
         claim = data._Claim(Mock(), saved, claim_of("a"), copies, Progress("target", copy.run))
-        assert claim._with_copy(data.Step({}), data._Facts()).has_newer == has_newer
+        assert claim._with_copy(data.Step({}), choice.Remains()).has_newer == has_newer
 
 
 @pytest.mark.parametrize("status", ["True", "Unknown"])
@@ -101,8 +101,8 @@ def test_a_claim_returns_to_the_node_of_its_copy_despite_taints_unless_that_node
 
 
 def test_an_interrupted_emptying_does_not_pass_for_a_restore(monkeypatch):
-    monkeypatch.setattr(restore_source.recall, "find", lambda *_: ([], []))
-    assert restore_source.on_nodes(Mock(), Mock(), "shop/db", "", Mock(restored="empty", replaced=[])) is None
+    monkeypatch.setattr(choice.recall, "find", lambda *_: ([], []))
+    assert choice._on_nodes(Mock(), Mock(), "shop/db", "", Mock(restored="empty", replaced=[])) is None
 
 
 def test_a_changed_cluster_wide_object_does_not_block_the_restore_of_a_deleted_namespace(monkeypatch):
@@ -147,5 +147,6 @@ def test_the_pod_of_an_operator_counts_if_it_has_a_restored_claim(owner, ready, 
 def test_a_moment_with_a_retired_key_needs_more_than_yes(monkeypatch, answer):
     monkeypatch.setattr("sys.stdin", io.StringIO(answer))
     saved = moments.Saved(Moment(1, "shop", 0), {}, (), {}, has_retired_key=True)
+    monkeypatch.setattr(choice, "require_no_update", Mock())
     with nullcontext() if answer else pytest.raises(AgentError, match="retired key"):
-        main._confirm(Mock(saved=saved, changes=Mock(doubtful=[])), yes=True)
+        main._confirm(Mock(), Mock(saved=saved, steps=[], changes=Mock(doubtful=[])), yes=True)

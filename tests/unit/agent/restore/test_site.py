@@ -121,7 +121,7 @@ def test_a_copy_that_may_not_be_the_newest_needs_an_answer(
     monkeypatch.setattr("sys.stdin", io.StringIO(answer))
     with nullcontext() if answer else pytest.raises(AgentError, match="lacks the copies that cannot be read"):
         site._restore_applications(System(tmp_path), steps.catalog, Progress("backup"), OPTIONS)
-    is_certain = not steps.settle.call_args.args[0].found.may_hide_better(steps.copy)
+    is_certain = steps.repository not in steps.settle.call_args.args[0].found.doubtful
     assert steps.added_images.restore.called == is_certain == (bool(answer) or not is_doubtful)
 
 
@@ -186,13 +186,13 @@ def test_the_data_of_the_empty_cluster_is_set_aside_once(
 
 
 @pytest.mark.parametrize("answer", ["", "y"])
-def test_images_and_volumes_with_a_retired_key_need_an_answer(
+def test_images_with_a_retired_key_need_an_answer(
     steps: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: str
 ) -> None:
     steps.repository.is_retired = True
-    monkeypatch.setattr("sys.stdin", io.StringIO(f"{answer}\n" * 2))
+    monkeypatch.setattr("sys.stdin", io.StringIO(f"{answer}\n"))
     site._restore_applications(System(tmp_path), steps.catalog, Progress("backup"), OPTIONS)
-    assert steps.added_images.restore.called == steps.settle.call_args.args[0].trusts_retired_keys == (answer == "y")
+    assert steps.added_images.restore.called == (answer == "y")
 
 
 @pytest.mark.parametrize(

@@ -191,7 +191,7 @@ def test_the_target_is_asked_only_for_a_clone_that_is_gone(site: Site, data: Cla
     assert data.replaced == [(DB, "copy1")]
 
 
-@pytest.mark.parametrize(("change", "reason"), [({"doubt": "torn"}, "not consistent"), ({"size": 10**8}, "91 MB more")])
+@pytest.mark.parametrize(("change", "reason"), [({"doubt": "torn"}, "not consistent"), ({"size": 10**8}, "Free 91 MB")])
 def test_a_copy_has_to_be_consistent_and_to_fit(
     site: Site, data: ClaimData, change: dict[str, object], reason: str
 ) -> None:
@@ -250,20 +250,6 @@ def test_the_data_does_not_return_if_the_newer_code_could_get_it(
     with pytest.raises(UpdateError, match="cannot go back"):
         site.run(command.roll_back, with_data=True)
     assert not site.held
-
-
-def test_the_copy_of_an_update_that_0_4_has_started_returns(
-    site: Site, data: ClaimData, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    data.add_target()
-    site.finish(SECOND)
-    site.records[1][DB] = {"text": "copy copy1 of today", "id": "copy1", "stop": ["stop"], "start": ["start"]}
-    with monkeypatch.context() as patch:
-        patch.setattr(image_plan, "create", lambda *_: IMAGES)
-        with pytest.raises(UpdateError, match=r"return to Nodebake 0\.4 first"):
-            site.run(command.roll_back, with_data=True)
-    site.run(command.roll_back, with_data=True)
-    assert data.replaced == [(DB, "copy1")]
 
 
 def test_the_advice_is_a_command_of_the_plug_in(site: Site, data: ClaimData, monkeypatch: pytest.MonkeyPatch) -> None:

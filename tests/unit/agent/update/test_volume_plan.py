@@ -11,6 +11,7 @@ import pytest
 
 from nodebake.agent.update.command import control, image_plan, offer, volume_plan
 from nodebake.agent.update.command import main as command
+from nodebake.agent.volumes.hold_owner import Hold, Owner
 from nodebake.protocol import facts, paths
 from nodebake.protocol.claims import Method
 from nodebake.protocol.descent import Head
@@ -93,7 +94,7 @@ def test_a_failed_copy_needs_more_than_yes(
 def test_a_clone_makes_up_for_a_failed_copy(site: Site, target: ClaimData) -> None:
     target.target_problem = "the target is full"
     site.update(SECOND)
-    assert site.records[1]["shop/db-0"]["clone"] == "before-1" and "id" not in site.records[1]["shop/db-0"]
+    assert site.records[1]["shop/db-0"]["clone"] == "before-1" and not site.records[1]["shop/db-0"]["id"]
 
 
 def test_without_a_target_only_a_failed_clone_needs_more_than_yes(site: Site, data: ClaimData, capsys: Output) -> None:
@@ -123,7 +124,7 @@ def test_without_a_target_a_key_rotation_waits_for_no_clone(
 def test_an_unfinished_restore_stops_all_but_an_urgent_update(
     site: Site, data: ClaimData, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    site.held["blog/files"] = "kubectl nodebake restore blog/files"
+    site.held["blog/files"] = Hold(Owner.CLAIM, "kubectl nodebake restore blog/files")
     monkeypatch.setattr("sys.stdin", io.StringIO("continue\n"))
     with pytest.raises(UpdateError, match="Finish it first: kubectl nodebake restore blog/files"):
         site.update(SECOND)

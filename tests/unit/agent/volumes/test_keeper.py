@@ -18,6 +18,7 @@ from nodebake.agent.host import generations
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.volumes import (
+    calls,
     clone_finder,
     clone_space,
     cloning,
@@ -89,7 +90,7 @@ class Node:
         return keeping.results["pv"]
 
     def find(self, path, result):
-        question = clone_finder.Question("shop/db", LocalVolume("pv", "", path, 0), result.name, result.fingerprint)
+        question = calls.Question("shop/db", LocalVolume("pv", "", path, 0), result.name, result.fingerprint)
         return clone_finder._answer(self.system, question, expiry.entries(self.system))
 
     def restore(self, path, result):
@@ -203,7 +204,7 @@ def test_a_clone_returns_by_a_rename_and_the_new_data_is_set_aside(any_node, kin
     assert (top.stat().st_uid, top.stat().st_gid, top.stat().st_mode & 0o7777) == (999, 998, 0o2750)
     [replaced] = set_aside.scan(node.system)
     assert (node.data(path, replaced) / "rows").read_text() == "new"
-    assert node.find(path, result) == clone_finder.Answer(None, True)
+    assert node.find(path, result) == calls.FoundClone(None, True)
 
 
 def test_an_interrupted_swap_still_offers_its_clone(node, monkeypatch):

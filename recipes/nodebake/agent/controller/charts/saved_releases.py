@@ -19,7 +19,7 @@ from nodebake.protocol.types import Json
 
 from ...host.log import printable
 from ...kube.client import METADATA, METADATA_LIST, Api, get_object, try_call
-from .. import inventory_configmap, stored_consent
+from .. import inventory_configmap
 from . import ledger, leftovers, releases
 from .ledger import Outcome
 from .records import HelmError, ReleaseRecords, is_gone, stamp_of
@@ -75,17 +75,6 @@ def describe_saved(items: Iterable[Json]) -> list[SavedRelease]:
         for name, records in sorted(by_name.items())
         if not is_gone([item["metadata"] for item in records])
     ]
-
-
-def require_no_update(api: Api) -> None:
-    """Raise AgentError if Helm runs or may start. A restore calls this before it changes anything."""
-    rollout = stored_consent.rollout(api)
-    if rollout and rollout.target and rollout.is_running:
-        raise AgentError(
-            f"cannot restore a namespace during the {rollout.title}",
-            "Wait until it has finished, or pause it: kubectl nodebake update pause. Then try again",
-        )
-    ledger.require_idle(ledger.get(api))
 
 
 def require_trusted(managed: Container[str], namespace: str, saved_releases: Iterable[SavedRelease]) -> None:

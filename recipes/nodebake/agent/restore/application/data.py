@@ -1,9 +1,9 @@
-"""Decide which data each claim of a moment gets. This only reads. The functions raise AgentError or OSError."""
+"""Find what remains of a moment's claims, and describe the data that choice.py gives them. This only reads."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from nodebake.protocol import claims
 from nodebake.protocol.errors import AgentError
@@ -13,8 +13,10 @@ from ...host.log import printable
 from ...kube.as_node import is_ready
 from ...kube.client import Api, get_object
 from ...kube.resources import NODES
-from ...volumes import node_program, recall, restore, series
+from ...volumes import choice, node_program, recall, restore, series
+from ...volumes.choice import Remains
 from ...volumes.directory import LocalVolume
+from ...volumes.hold_owner import Owner
 from ...volumes.namespace_restores import Progress
 from ...volumes.recall import Kept
 from ...volumes.repository import Copy, last_good
@@ -38,6 +40,7 @@ class Step:
         series: The series that the claim continues with the data that is in place, or "".
         has_newer: The copy replaces newer data.
         is_deleting: Pods delay the claim's deletion. Only afterwards is there a plan for its data.
+        state: The local volume of the present claim, or None.
     """
 
     item: Json
@@ -48,6 +51,7 @@ class Step:
     series: str = ""
     has_newer: bool = False
     is_deleting: bool = False
+    state: VolumeState | None = None
 
     @property
     def name(self) -> str:
@@ -60,27 +64,6 @@ class Step:
         return [source for source in (self.deleted, self.copy) if source]
 
 
-@dataclass
-class _Facts:
-    """What is left of a claim.
-
-    Attributes:
-        state: The local volume of the present claim, or None.
-        is_in_place: The present claim, or the retained volume, has the newest data of the moment's series.
-        is_deleting: See Step.
-        deleted: The newest set-aside data of that series, or None.
-        remarks: Lines about other data, and about nodes that cannot be asked.
-        is_certain: No node has newer data than is known here.
-    """
-
-    state: VolumeState | None = None
-    is_in_place: bool = False
-    is_deleting: bool = False
-    deleted: Kept | str | None = None
-    remarks: list[str] = field(default_factory=list)
-    is_certain: bool = True
-
-
 def plan(api: Api, saved: Saved, copies: Sequence[Copy], progress: Progress, created: Collection[str]) -> list[Step]:
     """Return a step for each claim of a moment.
 
@@ -91,7 +74,10 @@ def plan(api: Api, saved: Saved, copies: Sequence[Copy], progress: Progress, cre
         progress: The operator's choices, and what an earlier attempt has done.
         created: The titles of the other objects that the restore creates.
     """
-    return [_Claim(api, saved, item, copies, progress).step(created) for item in saved.claims]
+    steps = [_Claim(api, saved, item, copies, progress).step(created) for item in saved.claims]
+    chosen = [choice.Choice(step.name, source, step.state) for step in steps for source in step.sources]
+    choice.check(api, Owner.NAMESPACE, chosen)
+    return steps
 
 
 class _Claim:
@@ -111,7 +97,6 @@ class _Claim:
         self._copies = [copy for copy in copies if copy.name == self._name and {copy.uid, copy.continues} & self._uids]
         self._uids |= {copy.uid for copy in self._copies}
         self._live = get_object(api, restore.claim_path(self._name))
-        self._without = f"To go on without this claim's data, add: --without {self._name}"
 
     def step(self, created: Collection[str]) -> Step:
         volume = self._retained_volume(created)
@@ -126,47 +111,36 @@ class _Claim:
         if is_static and not volume and not restore.is_bound(self._live):
             name = self._saved_volume["metadata"]["name"]
             problem = f"the volume {name} of the claim {self._name} is gone, or belongs to another claim"
-            raise AgentError(problem, f"Create that PersistentVolume again. {self._without}")
+            without = f"To go on without this claim's data, add: --without {self._name}"
+            raise AgentError(problem, f"Create that PersistentVolume again. {without}")
         facts = self._facts(volume)
-        step = self._with_newest(step, facts) if self._wants_newest(facts) else self._with_copy(step, facts)
-        self._require_room(step, facts.state)
-        return replace(step, lines=[*step.lines, *facts.remarks], is_deleting=facts.is_deleting)
+        is_opted_out = claims.annotations_of(self._item).get(claims.ENABLED) == "false"
+        saved = choice.SavedClaim(
+            name=self._name,
+            copy=self._copy,
+            newest=self._newest_copy(),
+            is_local=LocalVolume.of(self._saved_volume) is not None,
+            is_opted_out=is_opted_out,
+            wants_newest=self._progress.keeps_data or is_opted_out,
+        )
+        step = replace(step, copy=choice.for_namespace(saved, facts), state=facts.state)
+        step = self._with_newest(step, facts) if saved.wants_newest else self._with_copy(step, facts)
+        is_deleting = "deletionTimestamp" in self._live.get("metadata", {})
+        deletion = ["it is being deleted: its pods are stopped, and it is created again"] if is_deleting else []
+        return replace(step, lines=[*step.lines, *deletion, *facts.remarks], is_deleting=is_deleting)
 
-    def _wants_newest(self, facts: _Facts) -> bool:
-        """Return False if the claim gets the moment's copy. Raise AgentError if only the operator can go on."""
-        is_local = LocalVolume.of(self._saved_volume) is not None
-        if self._progress.keeps_data or claims.annotations_of(self._item).get(claims.ENABLED) == "false":
-            return True
-        if self._copy and is_local:
-            return False
-        problem = f"the moment has no copy of {self._name}"
-        remedies = [self._without]
-        if self._copy:
-            problem = f"Nodebake cannot write to the volume of {self._name}, which is not local"
-            remedies.append(f"To get the copy {self._copy.id} as an archive, read {restore.PAGE}")
-        if facts.is_in_place or facts.deleted:
-            remedies.insert(0, "To use the newest data of all claims, add: --keep-data")
-        raise AgentError(problem, "\n  ".join(["Nothing was changed.", *remedies]))
-
-    def _with_newest(self, step: Step, facts: _Facts) -> Step:
+    def _with_newest(self, step: Step, facts: Remains) -> Step:
         if facts.is_in_place:
             return replace(step, lines=["keeps its newest data"], series=self._series)
         aside = ["its present data is set aside"] if facts.state and not facts.state.is_lost else []
         if facts.deleted:
-            return replace(
-                step, lines=[f"gets its newest data: {_describe(facts.deleted)}", *aside], deleted=facts.deleted
-            )
-        if not facts.is_certain:
-            remedy = "\n  ".join(["Nothing was changed.", *facts.remarks, self._without])
-            raise AgentError(f"the newest data of {self._name} may be on a machine that does not answer", remedy)
-        copy = self._newest_copy()
-        if copy and LocalVolume.of(self._saved_volume):
-            return replace(step, lines=[f"no node has its data, so it gets the {_describe(copy)}", *aside], copy=copy)
-        if claims.annotations_of(self._item).get(claims.ENABLED) == "false":
-            return replace(step, lines=[f"its annotation leaves it out of the backup. It {self._fate(step.volume)}"])
-        raise AgentError(f"no node has the data of {self._name}, and no copy can be restored", self._without)
+            lines = [f"gets its newest data: {_describe(facts.deleted)}", *aside]
+            return replace(step, lines=lines, deleted=facts.deleted)
+        if step.copy:
+            return replace(step, lines=[f"no node has its data, so it gets the {_describe(step.copy)}", *aside])
+        return replace(step, lines=[f"its annotation leaves it out of the backup. It {self._fate(step.volume)}"])
 
-    def _with_copy(self, step: Step, facts: _Facts) -> Step:
+    def _with_copy(self, step: Step, facts: Remains) -> Step:
         lines = [f"gets the {_describe(self._copy)}"]
         if facts.is_in_place:
             lines.append("its NEWER data is set aside on its node, and never expires")
@@ -179,16 +153,13 @@ class _Claim:
         if not has_newer and newest and self._copy and newest.run > self._copy.run:
             lines.append(f"the backup target has NEWER data: the {_describe(newest)}")
             has_newer = True
-        return replace(step, lines=lines, deleted=facts.deleted, copy=self._copy, has_newer=has_newer)
+        return replace(step, lines=lines, deleted=facts.deleted, has_newer=has_newer)
 
     def _newest_copy(self) -> Copy | None:
         return last_good([copy for copy in self._copies if copy.is_consistent], self._name) or self._copy
 
-    def _facts(self, retained: str) -> _Facts:
-        facts = _Facts(is_in_place=bool(retained))
-        if "deletionTimestamp" in self._live.get("metadata", {}):
-            facts.is_deleting = True
-            facts.remarks.append("it is being deleted: its pods are stopped, and it is created again")
+    def _facts(self, retained: str) -> Remains:
+        facts = Remains(is_in_place=bool(retained))
         if restore.is_bound(self._live):
             volume = get_object(self._api, f"{VOLUMES}/{self._live['spec']['volumeName']}")
             facts.state = restore.inspect(self._api, self._live) if LocalVolume.of(volume) else None
@@ -205,7 +176,7 @@ class _Claim:
             self._find_deleted(facts, taken)
         return facts
 
-    def _find_deleted(self, facts: _Facts, taken: str) -> None:
+    def _find_deleted(self, facts: Remains, taken: str) -> None:
         node_program.wait_for(lambda: {} if self._has_stale_volume() else {"is_released": True})
         found, doubts = recall.find(self._api, self._name)
         deleted = [kept for kept in found if kept.entry.is_deleted]
@@ -250,12 +221,6 @@ class _Claim:
         if self._live:
             return "stays as it is"
         return f"gets the volume {volume} again" if volume else "is created EMPTY"
-
-    def _require_room(self, step: Step, state: VolumeState | None) -> None:
-        if step.copy and state and state.restored != step.copy.id and step.copy.size > state.usable_bytes:
-            megabytes = (step.copy.size - state.usable_bytes) / 1e6 + 1
-            remedy = f"Free {megabytes:.0f} MB there. The replaced data stays on the disk"
-            raise AgentError(f"the disk of {state.volume.path} on {state.volume.node} is too full", remedy)
 
 
 def _describe(source: restore.Source) -> str:

@@ -41,7 +41,7 @@ class Saved:
         items: Title -> object.
         gaps: See Objects.gaps.
         copies: NAMESPACE/CLAIM -> the copy, if its snapshot exists.
-        has_retired_key: Only a retired key opens the objects or a copy.
+        has_retired_key: Only a retired key opens the objects.
     """
 
     moment: Moment
@@ -92,8 +92,7 @@ class History:
         """Download the objects of a moment."""
         stored = objects.load(self._contents.target, moment.objects)
         copies = {copy.name: copy for copy in self.copies if copy.run == moment.run}
-        has_retired_key = stored.has_retired_key or any(copy.repository.is_retired for copy in copies.values())
-        return Saved(moment, {title(item): item for item in stored.items}, stored.gaps, copies, has_retired_key)
+        return Saved(moment, {title(item): item for item in stored.items}, stored.gaps, copies, stored.has_retired_key)
 
     def named(self, number: str) -> Saved:
         """Return the moment with the number that an operator has typed."""

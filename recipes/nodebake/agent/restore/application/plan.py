@@ -13,7 +13,7 @@ from ...controller import object_record
 from ...controller.charts import ledger, saved_releases
 from ...host.log import printable
 from ...kube.client import Api, get_object
-from ...volumes import downtime, namespace_restores, restore
+from ...volumes import choice, downtime, namespace_restores, restore
 from ...volumes.index import Contents
 from ...volumes.namespace_restores import Progress
 from ...volumes.repository import Copy
@@ -87,7 +87,8 @@ def create(api: Api, contents: Contents, options: Options) -> Plan:
         remarks = [f"warning: {flaw}" for flaw in (history.flaw(saved, expected), *saved.gaps) if flaw]
     else:
         saved, remarks = history.newest_usable(expected)
-        _require_newest(api, contents, saved)
+        option = f"to restore {moments.describe(saved.moment)}, add: --copy {saved.moment.run}"
+        choice.require_newest_moment(contents, Record.read(api), saved.moment.time, option)
         _require_one_series(history, saved, expected, options.without)
     _check_omissions(saved, options.without)
     saved_releases.require_trusted(ledger.get(api).releases, options.namespace, saved.releases)
@@ -138,17 +139,6 @@ def _expected(api: Api, namespace: str) -> set[str]:
     record = object_record.get(api)
     titles = {name for name in record.wanted if record.entries[name].namespace == namespace}
     return titles | {f"{RELEASE}{name}" for name in ledger.get(api).releases if name.startswith(f"{namespace}/")}
-
-
-def _require_newest(api: Api, contents: Contents, saved: Saved) -> None:
-    """Raise AgentError if there may be a newer moment."""
-    option = f"to restore {moments.describe(saved.moment)}, add: --copy {saved.moment.run}"
-    if contents.problems or contents.unknown_keys:
-        problem = "the newest moment may be among those that cannot be read"
-        raise AgentError(problem, f"`kubectl nodebake backup list` shows the cause. Or, {option}")
-    others = [used for target, used in Record.read(api).targets.items() if target != contents.index.id]
-    if max(others, default=0) > saved.moment.time:
-        raise AgentError("the newest moment may be on another backup disk", f"Attach that disk. Or, {option}")
 
 
 def _require_one_series(history: History, saved: Saved, expected: Collection[str], without: Sequence[str]) -> None:

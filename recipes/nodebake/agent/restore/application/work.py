@@ -20,6 +20,7 @@ from ...kube.as_node import is_ready
 from ...kube.client import MERGE, Api, get_object, try_call
 from ...kube.resources import NODES
 from ...volumes import downtime, namespace_restores, recall, restore, series
+from ...volumes.hold_owner import Hold, Owner
 from ...volumes.survey import VOLUMES
 from . import data, kinds, pods, writer
 from .kinds import Stage
@@ -48,8 +49,8 @@ def wait(find: Callable[[], Sequence[str]], seconds: float) -> Sequence[str]:
 
 def held_claims(api: Api, namespace: str) -> list[str]:
     """Return the claims whose pods wait for the restore of a namespace."""
-    command = namespace_restores.command(namespace)
-    return [name for name, finishing in downtime.unfinished(api).items() if finishing == command]
+    holds = downtime.unfinished(api).items()
+    return [name for name, hold in holds if hold.owner == Owner.NAMESPACE and name.partition("/")[0] == namespace]
 
 
 def _bind(api: Api, claim: Json, step: data.Step) -> Json:
@@ -73,6 +74,7 @@ class Work:
         self._plan = plan
         self._namespace = plan.saved.moment.namespace
         self._command = namespace_restores.command(self._namespace)
+        self._hold = Hold(Owner.NAMESPACE, self._command)
         self._progress = plan.progress
         self._pending: dict[str, Json] = {}  # the objects that have not been accepted yet
         self._reasons: dict[str, str] = {}
@@ -83,7 +85,7 @@ class Work:
         had_data = self._progress.has_data or not self._plan.is_resumed
         self._note(has_data=had_data and not any(step.sources or step.is_deleting for step in self._plan.steps))
         steps = self._after_deletions()
-        downtime.begin(self._api, [step.name for step in steps if step.sources], self._command)
+        downtime.begin(self._api, [step.name for step in steps if step.sources], self._hold)
         log.info("restoring the objects that pods need")
         urgent = {f"Namespace {self._namespace}", *kinds.needed_by(changes.items)}
         urgent |= {title(item) for item in changes.items if kinds.kind_of(item) in kinds.WORKLOADS}
@@ -171,7 +173,7 @@ class Work:
             self._note(taken={**self._progress.taken, step.name: restore.label_of(step.deleted)})
         if step.sources:
             log.info("restoring the data of %s", step.name)
-            downtime.begin(api, [step.name], self._command)
+            downtime.begin(api, [step.name], self._hold)
         for source in step.sources:
             for line in restore.replace(api, claim, source):
                 print(line)

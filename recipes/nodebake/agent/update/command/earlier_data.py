@@ -22,7 +22,7 @@ class EarlierData(NamedTuple):
         node: The only control plane that can reach that copy, or "".
         clone: Trace.clone.
         fingerprint: Trace.fingerprint.
-        time: The time of the data, or of the attempt to keep it, in seconds since 1970. Nodebake 0.4 records no time.
+        time: The time of the data, or of the attempt to keep it, in seconds since 1970.
         has_returned: A rollback has put the data back into the claim.
     """
 
@@ -45,8 +45,8 @@ class EarlierData(NamedTuple):
         return Trace(self.clone, self.fingerprint)
 
     def document(self) -> Json:
-        """Return the fields for JSON. To Nodebake 0.4, a key that is present has a value."""
-        return {name: value for name, value in self._asdict().items() if value}
+        """Return the fields for JSON."""
+        return self._asdict()
 
 
 _READER = undo_reader(EarlierData)

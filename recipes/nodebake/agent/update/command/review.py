@@ -62,7 +62,7 @@ class Review:
         self.volumes: volume_plan.VolumePlan | None = None
         self.data: DataRollback | None = None
         if target.is_rollback:
-            scope = Scope(namespaces, options.omitted_claims, has_images=bool(self.images.images))
+            scope = Scope(namespaces, options.omitted_claims)
             self.data = DataRollback(system, current, target, scope)
             self.lines += self.data.describe(with_data=options.with_data)
         else:

@@ -14,7 +14,7 @@ from ..coordinator import waiting_pods
 def unfinished_restore(api: Api) -> str:
     """Return the problem and its remedy, or "". An update would change objects and run hooks beside incomplete data."""
     unfinished = {name: namespace_restores.command(name) for name in namespace_restores.read(api)}
-    unfinished |= downtime.unfinished(api)
+    unfinished |= {name: hold.command for name, hold in downtime.unfinished(api).items()}
     if not unfinished:
         return ""
     commands = "; ".join(dict.fromkeys(unfinished.values()))

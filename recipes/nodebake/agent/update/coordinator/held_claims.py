@@ -14,14 +14,13 @@ from ...host.system import System
 from ...kube import masters
 from ...kube.client import Api
 from ...volumes import downtime, node
+from ...volumes.hold_owner import Owner
 from . import image_digests, listing, newer_pods
-
-COMMAND = "kubectl nodebake update rollback --with-data"
 
 
 def held(api: Api) -> set[str]:
     """Return NAMESPACE/CLAIM of the claims that a rollback holds. Raise ApiError or OSError."""
-    return {name for name, command in downtime.unfinished(api).items() if command.startswith(COMMAND)}
+    return {name for name, hold in downtime.unfinished(api).items() if hold.owner == Owner.ROLLBACK}
 
 
 def release(system: System, rollout: Rollout) -> str:
