@@ -70,7 +70,8 @@ The backup target or its key is compromised:
 
 A site is restored from a hostile target:
   - unit/agent/restore/test_site.py::test_a_backup_of_etcd_needs_a_trusted_key_and_its_generation
-  - unit/agent/restore/test_site.py::test_images_and_volumes_with_a_retired_key_need_an_answer
+  - unit/agent/restore/test_site.py::test_images_with_a_retired_key_need_an_answer
+  - unit/agent/volumes/test_choice.py::test_a_retired_key_needs_more_than_yes
   - unit/agent/restore/test_site.py::test_a_copy_that_may_not_be_the_newest_needs_an_answer
   - integration/test_site_restore.py::test_only_the_machines_own_index_and_intact_blobs_are_accepted
   - integration/test_catch_up.py::test_a_control_plane_of_an_abandoned_cluster_catches_up_even_after_it_has_lost_etcd

@@ -15,16 +15,37 @@ from .dispatcher import Dispatcher
 from .messages import Request
 
 
-def with_arguments(verb: str, name: str, path: str, bound_at: int, **move: str) -> None:
-    """Inspect, hold, replace or release a volume, and print the answer. `move` has the other fields of calls.Move."""
-    kind = {"inspect": calls.Inspect, "hold": calls.Hold, "replace": calls.Move, "release": calls.Release}[verb]
-    call = kind(LocalVolume(name, "", path, bound_at), **move)
+def inspect(name: str, path: str, bound_at: int) -> None:
+    _print_answer(calls.Inspect(LocalVolume(name, "", path, bound_at)))
+
+
+def hold(name: str, path: str, bound_at: int) -> None:
+    _print_answer(calls.Hold(LocalVolume(name, "", path, bound_at)))
+
+
+def replace(name: str, path: str, bound_at: int, earlier: str, origin: str, label: str) -> None:
+    _print_answer(calls.Move(LocalVolume(name, "", path, bound_at), earlier, origin, label))
+
+
+def release(name: str, path: str, bound_at: int) -> None:
+    _print_answer(calls.Release(LocalVolume(name, "", path, bound_at)))
+
+
+def find_clones() -> None:
+    _serve(calls.FindClones)
+
+
+def fill() -> None:
+    _serve(calls.Fill)
+
+
+def _print_answer(call: calls.Call[object]) -> None:
     sys.stdout.buffer.write(messages.line(serve.carry_out(call, Caller(0))))
 
 
-def with_channel(call: str) -> None:
-    """Carry out the call with this name. The control plane sends only its fields."""
-    Dispatcher(lambda line: Request(0, call, json.loads(line)), _answer).run()
+def _serve(kind: type) -> None:
+    """Carry out one call, of which the control plane sends only the fields."""
+    Dispatcher(lambda line: Request(0, kind.__name__, json.loads(line)), _answer).run()
 
 
 def _answer(request: Request, caller: Caller) -> object:
