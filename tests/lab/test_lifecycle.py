@@ -24,6 +24,7 @@ from tests.lab.scenario import BOOT, Baker, etcdctl, power_on, report, switched_
 from tests.lab.updates import (
     BUNDLE,
     WHOLE,
+    agent_version,
     assert_refused,
     build,
     built_releases,
@@ -101,7 +102,7 @@ def update(site: Site) -> None:
 
     assert result.returncode == 0, result.stdout + result.stderr
     assert activated_machines(result.stdout) == [*CONTROL_PLANES, WORKER], result.stdout
-    assert "doit update since=" in result.stdout
+    assert "Wrote the receipt" in result.stdout, result.stdout
     assert releases(lab) == built_releases(lab)
     assert agent_versions(lab) == {NODEBAKE_VERSION}
     assert set(old_releases.values()).isdisjoint(releases(lab).values())
@@ -307,8 +308,7 @@ def activated_machines(output: str) -> list[str]:
 
 
 def agent_versions(lab: Lab) -> set[str]:
-    outputs = [machine.run("nodebake --version").stdout for machine in lab.machines.values()]
-    return {output.split()[1].removesuffix(",") for output in outputs}
+    return set(map(agent_version, lab.machines.values()))
 
 
 def positions(lab: Lab) -> set[str]:

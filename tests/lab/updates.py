@@ -132,6 +132,10 @@ def releases(lab: Lab) -> dict[str, str]:
     return {machine.name: json.loads(machine.read(paths.NODE_JSON))["release"] for machine in machines}
 
 
+def agent_version(machine: Machine) -> str:
+    return machine.run("nodebake --version").stdout.split()[1].removesuffix(",")
+
+
 def built_releases(lab: Lab) -> dict[str, str]:
     records = {node.name: lab.build / f"payloads/{node.role}-{node.arch}.json" for node in lab.cluster.nodes}
     return {name: json.loads(record.read_text())["release"] for name, record in records.items()}
