@@ -10,8 +10,9 @@ from unittest.mock import MagicMock, Mock
 from nodebake.agent.cli import restore_claim
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
-from nodebake.agent.restore import site_claims
+from nodebake.agent.restore import site, site_claims
 from nodebake.agent.restore.application import main, plan
+from nodebake.agent.restore.progress import Progress
 from nodebake.agent.update.command import data_rollback
 from nodebake.agent.update.command.earlier_data import EarlierData
 from nodebake.agent.volumes import calls, survey
@@ -37,6 +38,7 @@ class Site:
     Attributes:
         found: The attached backup disk.
         usable_bytes: The free space on the node.
+        disk: State.disk for all volumes.
         rollout: The stored rollout, or None.
         held: The volumes that the node holds.
         filled: The claim of each volume that has got a copy -> whether its pod was still running then.
@@ -47,6 +49,7 @@ class Site:
         self.system = System(folder)
         self.found = Catalog(target="attached")
         self.usable_bytes = 1000 * MB
+        self.disk = 1
         self.rollout = None
         self.held = set()
         self.filled = {}
@@ -89,9 +92,10 @@ class Site:
 
     def _restore_site(self):
         self._is_lost = True
-        claims = site_claims.SiteClaims(self.api, self.found, (), site_claims.COMMAND)
-        for claim in survey.read(self.api, True):
-            if (outcome := claims.settle(claim)).fate != site_claims.Fate.RESTORED:
+        for outcome in site._restore_claims(
+            self.api, self.found, Progress("backup"), site.Options("", "", (), False, True)
+        ):
+            if outcome.fate != site_claims.Fate.RESTORED:
                 raise AgentError(outcome.describe())
 
     def _restore_rollback(self):
@@ -101,6 +105,7 @@ class Site:
         scope = data_rollback.Scope({"shop"}, ())
         rollback = data_rollback.DataRollback(self.system, Mock(sequence=0), Mock(keeps_objects=False), scope)
         list(rollback.describe(with_data=True))
+        rollback.confirm()
         rollback.carry_out()
 
     def _create(self, name):
@@ -137,7 +142,7 @@ class Site:
     def _call_node(self, _api, _node_name, call, *_):
         match call:
             case calls.Inspect():
-                return calls.State(self._is_lost, "", False, [], self.usable_bytes, [])
+                return calls.State(self._is_lost, "", False, [], self.usable_bytes, [], self.disk)
             case calls.Hold(volume):
                 self.held.add(volume.name)
             case calls.Release(volume):

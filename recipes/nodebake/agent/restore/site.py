@@ -199,7 +199,8 @@ def _restore_applications(
 def _restore_claims(api: Api, found: catalog.Catalog, progress: Progress, options: Options) -> list[Outcome]:
     """Print and return an outcome for each claim of the cluster, and for those that only the target knows."""
     bound = {claim.name: claim for claim in survey.read(api, True)}
-    claims = SiteClaims(api, found, options.omitted, options.again)
+    needed = [copy for copy in found.last_good_copies() if copy.name in bound and copy.name not in options.omitted]
+    claims = SiteClaims(api, found, options.omitted, choice.are_trusted(needed), options.again)
     outcomes = []
     for name, claim in bound.items():
         failure = Outcome(name, Fate.MISSING, f"of this error. To choose other data, run: sudo nodebake restore {name}")

@@ -30,6 +30,7 @@ class Caller:
     def answer(self, work: Callable[[Caller], object], send: Callable[[Response], None]) -> None:
         """Send heartbeats while `work` runs, and then its result or its error. SIGTERM cancels the call."""
         signal.signal(signal.SIGTERM, self._on_signal)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
         logging.getLogger(AGENT_LOGGER).addHandler(_Notes(self))
         is_finished = threading.Event()
         heartbeats = threading.Thread(target=self._beat, args=(send, is_finished), daemon=True)

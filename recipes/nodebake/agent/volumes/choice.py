@@ -2,8 +2,8 @@
 
 A restore gets its data from for_claim(), for_namespace(), for_site() or for_rollback(). These refuse to guess if newer
 data may exist. Then check() looks for what would make the restore fail, and require_trust() asks about retired keys.
-Pods stop only afterwards. No guard stops a rollback: without data it does not come here, and with data it replaces the
-running update, so for_rollback() only checks the room.
+Pods stop only afterwards. No guard stops a rollback itself, because it comes here only for the data. It replaces the
+running update, so for_rollback() checks only the room.
 
 All names of claims are NAMESPACE/CLAIM. The functions raise Refusal, other AgentErrors, or OSError.
 """
@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.rollout import RolloutState
+from nodebake.protocol.rollout import WORKING_STATES
 
 from ..controller import stored_consent
 from ..controller.charts import ledger
@@ -186,8 +186,8 @@ def require_newest_moment(contents: Contents, status: Record, time: float, optio
         raise Refusal(f"the newest moment may be on {disk}", f"Attach that disk. Or, {option}")
 
 
-def for_site(api: Api, found: Catalog, claim: Claim, state: VolumeState) -> Copy:
-    """Return the copy for a claim of `restore site` whose data is gone. A surviving disk may have newer data."""
+def for_site(api: Api, found: Catalog, claim: Claim, state: VolumeState, *, is_trusted: bool) -> Copy:
+    """Return the copy for a claim of `restore site` whose data is gone. `is_trusted` is the result of are_trusted()."""
     command = f"sudo nodebake restore {claim.name}"
     if state.is_inherited:
         remedy = f"To use that data, run: {command} --copy {EXISTING}. To set it aside and use a copy, run: {command}"
@@ -205,9 +205,11 @@ def for_site(api: Api, found: Catalog, claim: Claim, state: VolumeState) -> Copy
         raise Refusal(problem, f"To go on with an empty volume, run: {command} --empty")
     if refusal := objection(found, copy, status):
         raise Refusal(refusal.problem, f"To see the choices, run: {command}")
+    remedy = f"To restore the copy {copy.describe()}, run: {command} --copy {copy.id}"
     if not series.belongs_to(copy, claim.volume):  # another tenant's data, or a new claim's initial files
-        remedy = f"To restore the copy {copy.describe()}, run: {command} --copy {copy.id}"
         raise Refusal("its newest copy is of another claim with this name", remedy)
+    if copy.repository.is_retired and not is_trusted:
+        raise Refusal("only a retired key opens its copy", remedy)
     return copy
 
 
@@ -276,7 +278,9 @@ def check(api: Api, owner: Owner, choices: Iterable[Choice]) -> None:
 def require_no_update(api: Api, owner: Owner) -> None:
     """Refuse a restore while a rollout may run hooks and restart machines."""
     rollout = stored_consent.rollout(api)
-    if rollout and rollout.target and rollout.is_running and rollout.state != RolloutState.PAUSED:
+    is_running = rollout is not None and rollout.target is not None and rollout.is_running
+    # A paused rollout may still wait for a machine, and that machine may wait for the data of a claim.
+    if rollout and is_running and (rollout.state in WORKING_STATES or owner == Owner.NAMESPACE):
         raise Refusal(
             f"the {rollout.title} is running",
             "Wait until it has finished, or pause it: kubectl nodebake update pause. Then try again",
@@ -286,12 +290,17 @@ def require_no_update(api: Api, owner: Owner) -> None:
 
 
 def require_trust(sources: Iterable[Source], also: str = "") -> None:
-    """Refuse copies that only a retired key opens, unless the operator trusts them. `also` names other such data."""
-    retired = [source for source in sources if isinstance(source, Copy) and source.repository.is_retired]
-    subject = ", ".join(filter(None, [also, *(f"the copy {copy.id} of {copy.name}" for copy in retired)]))
-    if subject and not ask_about_retired_key(subject):
+    """Refuse data that only a retired key opens, unless the operator trusts it. See are_trusted()."""
+    if not are_trusted(sources, also):
         remedy = "Answer y if no key was stolen, or choose other data. --yes is not enough"
         raise Refusal("only a retired key opens the data, and you have not accepted that", remedy)
+
+
+def are_trusted(sources: Iterable[Source], also: str = "") -> bool:
+    """Ask once about all copies that only a retired key opens, if there are any. `also` names other such data."""
+    retired = [source for source in sources if isinstance(source, Copy) and source.repository.is_retired]
+    subject = ", ".join(filter(None, [also, *(f"the copy {copy.id} of {copy.name}" for copy in retired)]))
+    return not subject or ask_about_retired_key(subject)
 
 
 def ask_about_retired_key(subject: str) -> bool:
@@ -316,7 +325,8 @@ def _without_room(choices: Iterable[Choice]) -> dict[str, Refusal]:
         if state is None or state.restored == restore.label_of(source):
             continue
         if not (isinstance(source, Kept) and source.can_move_to(state.volume)) and restore.size_of(source):
-            transfers[state.volume.node, state.disk].append((name, restore.size_of(source), state))
+            disk = state.disk or state.volume.path  # version 0.5 does not say which volumes share a disk
+            transfers[state.volume.node, disk].append((name, restore.size_of(source), state))
     refusals = {}
     for (node_name, _), on_disk in transfers.items():
         missing_bytes = sum(size for _, size, _ in on_disk) - max(state.usable_bytes for _, _, state in on_disk)

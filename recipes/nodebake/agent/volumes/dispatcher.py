@@ -21,6 +21,7 @@ from .messages import Request, Response
 
 _INPUT = 0
 _OUTPUT = 1
+_ERRORS = 2
 
 
 @dataclass
@@ -79,16 +80,20 @@ class Dispatcher:
     def _start(self, request: Request) -> None:
         source, sink = multiprocessing.Pipe(duplex=False)
         process = multiprocessing.get_context("fork").Process(target=self._work, args=(request, source, sink))
-        with sink:
-            process.start()
-        self._running[source] = _Running(process, Response(request.call))
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # until the new process has its own handler
+        try:
+            with sink:
+                process.start()
+            self._running[source] = _Running(process, Response(request.call))
+        finally:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
     def _work(self, request: Request, source: Connection, sink: Connection) -> None:
-        """Carry out a request in the new process. Its programs must not get at the control plane's lines."""
+        """Carry out a request in the new process. All calls share the standard streams, so it must not use them."""
         for pipe in (source, *self._running):
             pipe.close()
         nothing = os.open(os.devnull, os.O_RDWR)
-        for descriptor in (_INPUT, _OUTPUT):
+        for descriptor in (_INPUT, _OUTPUT, _ERRORS):
             os.dup2(nothing, descriptor)
         Caller(request.call).answer(partial(self._carry_out, request), sink.send)
 

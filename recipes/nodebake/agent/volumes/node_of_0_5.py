@@ -19,7 +19,7 @@ from ..host.log import printable
 from ..kube.client import Api
 from . import calls, messages, node_program
 from .calls import Call
-from .channel import Channel
+from .channel import QUICK_S, STALL_S, Channel
 from .directory import LocalVolume
 
 # These programs read the call's fields, and answer as the volume service does. The others have only arguments.
@@ -44,12 +44,12 @@ def call(
     launcher = node_program.prepare(api, node_name, _words(request), stop, is_restore=is_restore)
     try:
         if type(request) not in _WITH_CHANNEL:
-            return _printed_answer(launcher.command, node_name, request.stall_s)
+            return _printed_answer(launcher.command, node_name, QUICK_S if request.is_quick else STALL_S)
         fields = messages.fields(request)
         for task in fields.get("tasks", ()):
             task["memo"] = "changing" if task["was_inconsistent"] else ""
         with closing(Channel(launcher.command, node_name)) as channel:
-            return channel.exchange(0, fields, request.stall_s, check)
+            return channel.exchange(0, fields, check)
     finally:
         launcher.delete(api)
 

@@ -190,7 +190,7 @@ def test_images_with_a_retired_key_need_an_answer(
     steps: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: str
 ) -> None:
     steps.repository.is_retired = True
-    monkeypatch.setattr("sys.stdin", io.StringIO(f"{answer}\n"))
+    monkeypatch.setattr("sys.stdin", io.StringIO(f"{answer}\n" * 2))
     site._restore_applications(System(tmp_path), steps.catalog, Progress("backup"), OPTIONS)
     assert steps.added_images.restore.called == (answer == "y")
 

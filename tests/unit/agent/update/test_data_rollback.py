@@ -204,6 +204,19 @@ def test_a_copy_has_to_be_consistent_and_to_fit(
     assert not site.held
 
 
+def test_a_retired_key_stops_only_the_data_and_before_anything_is_saved(site, data, capsys):
+    data.add_target()
+    site.finish(SECOND)
+    data.clones.clear()
+    data.copies[0] = replace(data.copies[0], repository=Mock(is_retired=True))
+    site.backups.reset_mock()
+    with pytest.raises(UpdateError, match="only a retired key opens"):
+        site.run(command.roll_back, with_data=True)
+    assert "asks even with --yes" in capsys.readouterr().out and not site.backups.create.called
+    site.run(command.roll_back)
+    assert site.target.is_rollback and not data.replaced
+
+
 @pytest.mark.parametrize("cause", ["freed", "uncovered", "unrecorded"])
 def test_a_claim_without_earlier_data_has_to_be_named(site: Site, data: ClaimData, cause: str) -> None:
     site.claims += [claim("shop/other", Method.NONE if cause == "uncovered" else Method.FILES)]

@@ -83,6 +83,14 @@ def test_claims_that_stop_together_must_fit_on_their_disk_together(tmp_path, mon
     assert site.is_untouched
 
 
+def test_the_volumes_of_a_node_with_version_0_5_may_be_on_different_disks(tmp_path, monkeypatch):
+    site = Site(tmp_path, monkeypatch, ["db", "files"])
+    site.usable_bytes = 150 * MB
+    site.disk = 0
+    site.restore("rollback")
+    assert len(site.filled) == 2
+
+
 @each_kind
 def test_a_newer_backup_disk_is_noticed(site, kind):
     site.use_other_disk(NOON + HOUR)
@@ -128,7 +136,15 @@ def test_an_update_that_starts_during_the_question_stops_the_restore(site, kind,
 
 
 @each_kind
-def test_a_paused_update_stops_no_restore_even_if_a_machine_is_stuck(site, kind):
-    site.rollout = replace(update(RolloutState.PAUSED), assignments={"worker-2": object()})
+def test_a_paused_update_stops_no_restore(site, kind):
+    site.rollout = update(RolloutState.PAUSED)
     site.restore(kind)
     assert site.filled
+
+
+@each_kind
+def test_only_a_namespace_waits_for_the_last_machine_of_a_paused_update(site, kind):
+    site.rollout = replace(update(RolloutState.PAUSED), assignments={"worker-2": object()})
+    with pytest.raises(AgentError, match="is running") if kind == "namespace" else nullcontext():
+        site.restore(kind)
+    assert site.is_untouched == (kind == "namespace")

@@ -91,6 +91,15 @@ def test_a_service_whose_control_plane_is_gone_cleans_up_and_ends(tmp_path, endi
     assert (tmp_path / "cleaned up").exists()
 
 
+def test_a_cancellation_right_after_its_request_is_not_lost(tmp_path):
+    with subprocess.Popen(service(tmp_path), stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as node:
+        for number in range(10):
+            lines = [{"call": number, "name": "Act", "fields": {"action": "hang"}}, {"call": number}]
+            node.stdin.write("".join(f"{json.dumps(line)}\n" for line in lines).encode())
+            responses = map(json.loads, node.stdout)
+            assert next(item for item in responses if item["error"] or item["result"])["error"].endswith("was stopped")
+
+
 def test_the_call_of_a_later_version_gets_an_error():
     with pytest.raises(AgentError, match="does not know the call"):
         serve.answer(Request(1, "Teleport"), Mock())

@@ -60,6 +60,25 @@ def test_all_threads_of_a_run_share_one_program_on_each_node(api):
     assert len(api.created) == 2 and not api.jobs
 
 
+def test_a_run_over_many_nodes_keeps_only_the_pods_that_it_has_used_last(api, monkeypatch):
+    monkeypatch.setattr(node, "_MAX_IDLE", 2)
+    with node.connections(api, is_restore=False):
+        for name in "abacad":
+            process_on(api, name)
+        assert [job["spec"]["template"]["spec"]["nodeName"] for job in api.jobs.values()] == ["a", "d"]
+    assert len(api.created) == 4 and not api.jobs
+
+
+def test_a_node_may_be_updated_during_a_run(api, monkeypatch):
+    with node.connections(api, is_restore=False):
+        with monkeypatch.context() as patch:
+            patch.setattr(node_program, "KUBECTL", ("sh", "-c", "echo invalid choice >&2"))
+            patch.setattr(node_of_0_5, "call", Mock(return_value={"size": 5}))
+            assert process_on(api, "worker-1") == 5
+        monkeypatch.setattr(node_of_0_5, "call", Mock(side_effect=node.UnknownProgram("invalid choice")))
+        assert process_on(api, "worker-1") > 5
+
+
 def test_a_program_that_has_ended_starts_again_for_the_next_call(api):
     with node.connections(api, is_restore=True):
         with pytest.raises(AgentError, match="the connection has ended"):

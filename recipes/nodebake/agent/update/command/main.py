@@ -243,4 +243,6 @@ def _propose(
             print("The checks have passed. This was a dry run, so no machine was updated.")
             return None
         confirmation.require(action, review.risks, yes=options.yes)
+        if review.data:
+            review.data.confirm()
         return commit.carry_out(system, config_map, content, proposal, options, offer=offer, review=review)
