@@ -15,14 +15,29 @@ _ON_MACHINES = (
     "etc/kubernetes/encryption.yaml",
     "run/nodebake-controller/*.json",
     "run/nodebake-update/*.json",
+    "run/nodebake-volumes/*.json",
     "srv/*",
     "var/lib/*",
 )
 _KEPT = {
-    "site": (f"plain/{CLUSTER}.*", "plain/objects.yaml", "plain/values.yaml", "plain/web/*", "encrypted/*", "identity"),
+    "site": (
+        f"plain/{CLUSTER}.*",
+        "plain/objects.yaml",
+        "plain/values.yaml",
+        "plain/web/*",
+        "encrypted/*",
+        "identity",
+        "*-receipt.json",
+    ),
     "control-1": _ON_MACHINES,
     "worker-1": _ON_MACHINES,
-    "cluster": ("*/configmaps/nodebake-*", "*/secrets/nodebake-*", "*/secrets/sh.helm.*", "*persistentvolume*"),
+    "cluster": (
+        "*/configmaps/nodebake-*",
+        "*/secrets/nodebake-*",
+        "*/secrets/sh.helm.*",
+        "*persistentvolume*",
+        "*/nodes/*",
+    ),
     "target": ("*",),
 }
 _LEFT_OUT = (
@@ -30,6 +45,7 @@ _LEFT_OUT = (
     "var/lib/nodebake/first-boot",
     "var/lib/nodebake-generations/*/tree*",
     # copies of what the sample has elsewhere
+    "encrypted/*/.secrets.tar.age",
     "var/lib/nodebake-backups/*.age",
     "var/lib/nodebake-generations/*/files*",
     # input of other programs
@@ -41,25 +57,17 @@ _LEFT_OUT = (
     "etc/nodebake/cluster-addresses",
     "etc/nodebake/haproxy*",
 )
-# The move from 0.3 replaces or deletes these files without reading them.
-_LEFT_OUT_OF_0_3 = (
-    "etc/nodebake/charts*",
-    "etc/nodebake/content-users.json",
-    "run/nodebake-controller/*",
-    "var/lib/nodebake/update/objects*",
-)
 
 
 def write(version: str, folder: Path) -> None:
     """Write an archive for each part in a folder."""
-    left_out = _LEFT_OUT + _LEFT_OUT_OF_0_3 if version == "0.3.0" else _LEFT_OUT
     for part in PARTS:
         names = sorted(str(path.relative_to(folder / part)) for path in (folder / part).rglob("*"))
         file = archive(version, part)
         file.parent.mkdir(exist_ok=True)
         with tarfile.open(file, "w:gz") as tar:
             for name in names:
-                if _matches(name, _KEPT[part]) and not _matches(name, left_out):
+                if _matches(name, _KEPT[part]) and not _matches(name, _LEFT_OUT):
                     tar.add(folder / part / name, name, recursive=False, filter=_without_owner)
         print(f"{file}: {file.stat().st_size / 1000:.0f} kB")
 

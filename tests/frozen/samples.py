@@ -15,6 +15,7 @@ from nodebake.protocol.generation import Generation
 FOLDER = Path(__file__).parent
 CLUSTER = "frozen"
 PARTS = ("site", "control-1", "worker-1", "cluster", "target")
+_CLAIMS = "srv/volumes/claims"
 
 
 def archive(version: str, part: str) -> Path:
@@ -37,6 +38,15 @@ class Sample:
             options = ["--no-same-owner", "--same-permissions", f"--directory={target}"]
             subprocess.run(["tar", "-xzf", archive(self.version, part), *options], check=True)
         return target
+
+    def is_at_least(self, version: str) -> bool:
+        return list(map(int, self.version.split("."))) >= list(map(int, version.split(".")))
+
+    def volume(self, claim: str) -> str:
+        """Return the directory of the claim NAMESPACE/CLAIM on the worker. It is missing while the volume is held."""
+        pattern = f"pvc-*_{claim.replace('/', '_')}"
+        [name] = {path.name for path in (self.unpack("worker-1") / _CLAIMS).rglob(pattern)}
+        return f"/{_CLAIMS}/{name}"
 
     def machine(self, name: str) -> System:
         return System(self.unpack(name))

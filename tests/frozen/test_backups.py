@@ -12,6 +12,7 @@ import pytest
 from nodebake.agent.content.index import FINISHED, parse_entries
 from nodebake.agent.content.store import IMAGE, Store
 from nodebake.agent.controller import object_record
+from nodebake.agent.controller.inventory import title
 from nodebake.agent.etcd import backup_target, backups, database, target_owner, uploads
 from nodebake.agent.host import generations
 from nodebake.agent.host.system import System
@@ -19,7 +20,8 @@ from nodebake.agent.install import cluster_record
 from nodebake.agent.kube.client import Api
 from nodebake.agent.kube.client_certificates import Identity, kubernetes_ca
 from nodebake.agent.restore import bundles
-from nodebake.agent.volumes import added_images, catalog, delivery
+from nodebake.agent.volumes import added_images, catalog, delivery, objects
+from nodebake.agent.volumes.index import Contents
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
 from tests.frozen.samples import CLUSTER, Sample
@@ -102,18 +104,58 @@ def test_everything_at_the_target_comes_back(
             with backup_target.attached(plane) as attached:
                 target_owner.require_own(attached, sample.machine("worker-1").text(paths.JOINED_CLUSTER) or "")
             with catalog.opened(plane) as found:
-                check_volume(found)
+                check_volumes(sample, found)
             check_bundles_and_image(sample, plane)
+        if sample.is_at_least("0.5.0"):
+            check_moments(plane)
+            check_markers(plane, target / CLUSTER)
+            check_earlier_indexes(plane, target / CLUSTER)
 
 
-def check_volume(found: catalog.Catalog) -> None:
+def check_volumes(sample: Sample, found: catalog.Catalog) -> None:
     assert not found.problems
-    assert [copy.before for copy in found.copies if copy.before] == [2]
-    [copy] = found.last_good_copies()
-    assert (copy.name, copy.node, copy.is_consistent) == ("default/data", "worker-1", True)
-    with tarfile.open(fileobj=io.BytesIO(b"".join(delivery.chunks_of(copy)))) as archive:
-        assert archive.extractfile("./note").read() == b"saved\n"
-    copy.repository.run("check", "--read-data")
+    assert [copy.before for copy in found.copies if copy.before and copy.name == "default/data"] == [2]
+    others = ["default/deleted", "default/held", "shop/data"] if sample.is_at_least("0.5.0") else []
+    copies = found.last_good_copies()
+    assert [copy.name for copy in copies] == ["default/data", *others]
+    for copy in copies:
+        assert (copy.node, copy.is_consistent) == ("worker-1", True)
+        with tarfile.open(fileobj=io.BytesIO(b"".join(delivery.chunks_of(copy)))) as archive:
+            [note] = [member for member in archive if Path(member.name) == Path("note")]
+            assert archive.extractfile(note).read() == b"saved\n"
+    for repository in {*found.repositories, *(copy.repository for copy in copies)}:
+        repository.run("check", "--read-data")
+
+
+def check_moments(plane: System) -> None:
+    """Each moment has its objects, and one is from before the update."""
+    with backup_target.attached(plane) as target:
+        moments = Contents(target).index.moments
+        saved = {moment.run: objects.load(target, moment.objects) for moment in moments if moment.objects}
+    assert not any(loaded.gaps or loaded.has_retired_key for loaded in saved.values())
+    [before] = [moment for moment in moments if moment.before]
+    assert (before.namespace, before.is_whole, len(before.entries)) == ("default", True, 3)
+    latest = next(moment for moment in reversed(moments) if moment.namespace == "default")
+    for moment, message in ((before, "installed"), (latest, "updated")):
+        items = {title(item): item for item in saved[moment.run].items}
+        assert items["ConfigMap default/motd"]["data"] == {"message": message}
+        assert base64.b64decode(items["Secret default/kept"]["data"]["key"]) == b"value"
+
+
+def check_markers(plane: System, folder: Path) -> None:
+    with backup_target.attached(plane) as target:
+        assert uploads._is_paired(target, generations.completed_plan(plane))
+        assert not bundles._find_damage_if_due(target)
+    assert "Version 0.4 cannot" in (folder / "restic-of-version-0.5/snapshots/README").read_text()
+
+
+def check_earlier_indexes(plane: System, folder: Path) -> None:
+    """If the newest index is lost, the one before it takes its place."""
+    with backup_target.attached(plane) as target:
+        for file in sorted(folder.glob("index/*"), reverse=True):
+            contents = Contents(target)
+            assert contents.is_stored and contents.index.moments
+            file.unlink()
 
 
 def check_bundles_and_image(sample: Sample, plane: System) -> None:

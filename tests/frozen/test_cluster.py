@@ -1,6 +1,7 @@
 """The agent reads the records that each release has left in Kubernetes objects."""
 
 import json
+import re
 from http import HTTPStatus
 from pathlib import Path
 from unittest.mock import patch
@@ -12,10 +13,12 @@ from nodebake.agent.controller.charts.release_rollback import ReleaseRollback
 from nodebake.agent.controller.charts.stored_release import Revision, StoredRelease
 from nodebake.agent.controller.checkpoint import Checkpoint, Kind
 from nodebake.agent.kube.client import Api, ApiError
-from nodebake.agent.update.command import node_files
-from nodebake.agent.update.coordinator import readiness, rollout_configmap
-from nodebake.agent.volumes import survey
-from nodebake.agent.volumes.directory import LocalVolume
+from nodebake.agent.restore.application import work
+from nodebake.agent.update.command import earlier_data, node_files, volume_obstacles
+from nodebake.agent.update.coordinator import held_claims, readiness, rollout_configmap
+from nodebake.agent.volumes import downtime, listing, namespace_restores, series, survey, verified
+from nodebake.agent.volumes.directory import Directory, LocalVolume
+from nodebake.agent.volumes.hold_owner import Owner
 from nodebake.protocol.rollout import RolloutState
 from nodebake.protocol.target import Build
 from tests.frozen.samples import Sample
@@ -54,6 +57,9 @@ def test_the_records_describe_the_finished_update(sample: Sample) -> None:
         check_claim(sample, api)
         if sample.version != "0.3.0":  # which has no undo records
             check_checkpoint(sample, api)
+        if sample.is_at_least("0.5.0"):
+            check_unfinished_restores(api)
+            check_nodes(api)
 
 
 def check_objects(sample: Sample, api: Api) -> None:
@@ -85,14 +91,40 @@ def check_rollout(sample: Sample, api: Api) -> None:
 
 
 def check_claim(sample: Sample, api: Api) -> None:
-    [claim] = survey.read(api, has_target=True)
+    claim = {claim.name: claim for claim in survey.read(api, has_target=True)}["default/data"]
     volume = LocalVolume.of(claim.volume)
-    assert claim.name == "default/data" and claim.is_covered
-    assert volume and sample.machine(volume.node).exists(f"{volume.path}/note")
-    if sample.version != "0.3.0":  # which makes no copies
-        assert claim.result.last_good and not claim.result.problem
+    assert claim.is_covered and volume and sample.machine(volume.node).exists(f"{volume.path}/note")
+    if sample.version == "0.3.0":  # which makes no copies
+        return
+    assert claim.result.last_good and not claim.result.problem
+    record = survey.Record.read(api)
+    if sample.version == "0.4.0":
         [repository] = (sample.unpack("target") / "frozen").glob("restic-*")
-        assert list(survey.Record.read(api).repositories) == [repository.name]
+        assert list(record.repositories) == [repository.name]
+    else:
+        assert len(record.targets) == 1 and record.moments.keys() >= {"default", "shop"}
+        assert series.continued_by(claim.volume) == claim.uid, "the claim was restored from its own copy"
+
+
+def check_unfinished_restores(api: Api) -> None:
+    """Each held volume belongs to the command that has begun its restore."""
+    owners = {name: hold.owner for name, hold in downtime.unfinished(api).items()}
+    assert owners == {"default/held": Owner.CLAIM, "shop/data": Owner.NAMESPACE}
+    assert work.held_claims(api, "shop") == ["shop/data"]
+    assert not work.held_claims(api, "default") and not held_claims.held(api)
+    advice = volume_obstacles.unfinished_restore(api)
+    assert "kubectl nodebake restore namespace shop" in advice
+    assert re.search("kubectl nodebake restore default/held --copy [0-9a-f]{8}", advice)
+    [(namespace, progress)] = namespace_restores.read(api).items()
+    assert (namespace, progress.has_data) == ("shop", False) and progress.target in survey.Record.read(api).targets
+
+
+def check_nodes(api: Api) -> None:
+    """The worker lists its set-aside data, and the control plane has verified the copies of that data."""
+    [_, worker] = api.items("/api/v1/nodes")
+    entries = listing.of_node(worker).entries
+    copied = {entry.uid if entry.is_deleted else entry.copy for entry in entries} - {""}
+    assert len(copied) == 4 and verified.of_node(worker).keys() == copied
 
 
 def check_checkpoint(sample: Sample, api: Api) -> None:
@@ -105,4 +137,8 @@ def check_checkpoint(sample: Sample, api: Api) -> None:
     assert checkpoint.read(Kind.OBJECT)["ConfigMap default/motd"]["data"] == {"message": "installed"}
     release = ReleaseRollback(api, "default/web", checkpoint.read(Kind.RELEASE)["default/web"])
     assert release.saved.content["config"] == {"message": "installed"}
-    assert "before generation 2" in checkpoint.read(Kind.COPY)["default/data"]["text"]
+    earlier = earlier_data.read(checkpoint)["default/data"]
+    assert earlier.id and not earlier.has_returned
+    if sample.is_at_least("0.5.0"):
+        clones = Directory(sample.machine("worker-1"), sample.volume("default/data")).work
+        assert earlier.fingerprint and (clones / earlier.clone / "note").read_text() == "saved\n"

@@ -1,7 +1,10 @@
 """The agent reads what each release has left on a control plane and on a worker."""
 
 import json
+import os
+import re
 import tarfile
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -21,8 +24,8 @@ from nodebake.agent.status import addons, cluster_objects, etcd_disk, first_boot
 from nodebake.agent.update import bundle, progress
 from nodebake.agent.update.command import machine_list
 from nodebake.agent.update.machine import activation
-from nodebake.agent.volumes import expiry, repository, set_aside
-from nodebake.agent.volumes.directory import Directory
+from nodebake.agent.volumes import expiry, holds, listing, repository, rewrites, scan, set_aside
+from nodebake.agent.volumes.directory import Directory, LocalVolume
 from nodebake.protocol import facts, netplan, paths, restarts, rotation, versions
 from nodebake.protocol.parts import PartDescription
 from nodebake.protocol.rollout import RolloutState
@@ -48,22 +51,73 @@ def test_a_control_plane(sample: Sample, monkeypatch: pytest.MonkeyPatch) -> Non
         check_etcd(system)
 
 
-def test_a_worker(sample: Sample) -> None:
+def test_a_worker(sample: Sample, monkeypatch: pytest.MonkeyPatch) -> None:
     with sample.read_whole("worker-1"):
         system = sample.machine("worker-1")
         check_identity(sample, system, "worker-1", generation=1)  # the update has changed none of its files
         check_installation(sample, system, generation=1)
         check_cluster_record(sample, system)
         assert len(system.text(paths.JOINED_CLUSTER) or "") == 36
-        [volume] = system.glob("/srv/volumes/claims/pvc-*")
+        volume = sample.volume("default/data")
         assert system.text(f"{volume}/note") == "saved\n"
         assert not Directory(system, volume).is_lost(0)
-        if sample.version != "0.3.0":  # which has no restore
+        if sample.is_at_least("0.5.0"):
+            monkeypatch.setattr(os, "setxattr", Mock())  # only root may mark a released volume
+            check_holds(sample, system)
+            check_set_aside_data(sample, system)
+            check_copied_files(sample, system)
+        elif sample.version == "0.4.0":
             set_aside.remember(system, volume)
-            [entry] = expiry.entries(system)
-            assert (entry.claim, entry.days_left) == ("default/data", None), "replaced data never expires"
-            with set_aside.taken(system, entry) as replaced:
-                assert (replaced / "note").read_text() == "replaced\n"
+            assert set_aside_notes(system) == {("default/data", "replaced"): "replaced\n"}
+
+
+def set_aside_notes(system: System) -> dict[tuple[str, str], str]:
+    """Return the claim and the kind of each piece of set-aside data -> the text of its file."""
+    notes = {}
+    for entry in expiry.entries(system):
+        assert entry.days_left == (7 if entry.is_deleted else None), "only the data of a deleted claim has a term"
+        with set_aside.taken(system, entry) as folder:
+            notes[entry.claim, entry.name.partition("-")[0]] = (folder / "note").read_text()
+    return notes
+
+
+def check_holds(sample: Sample, system: System) -> None:
+    """One restore was killed after its new data had moved into place, and the other one before."""
+    for claim, label, note in (("default/held", "[0-9a-f]{8}", "saved\n"), ("shop/data", "", "replaced\n")):
+        volume = bound_volume(sample, claim)
+        state = holds.inspect(system, volume)
+        assert not system.exists(volume.path) and not state.is_lost and re.fullmatch(label, state.restored)
+        holds.release(system, volume)
+        assert system.text(f"{volume.path}/note") == note
+
+
+def bound_volume(sample: Sample, claim: str) -> LocalVolume:
+    name = Path(sample.volume(claim)).name.partition("_")[0]
+    volume = LocalVolume.of(json.loads((sample.unpack("cluster") / "api/v1/persistentvolumes" / name).read_text()))
+    assert volume
+    return volume
+
+
+def check_set_aside_data(sample: Sample, system: System) -> None:
+    assert set_aside_notes(system) == {
+        ("default/data", "before"): "saved\n",
+        ("default/data", "replaced"): "replaced\n",
+        ("default/deleted", "before"): "saved\n",
+        ("default/deleted", "deleted"): "saved\n",
+        ("default/held", "before"): "saved\n",
+        ("default/held", "replaced"): "replaced\n",
+    }
+    entries = expiry.entries(system)
+    assert all(entry.size for entry in entries) and set(listing.of_machine(system).entries) == set(entries)
+    assert {entry.way_back for entry in entries if entry.copy} == {sample.generations[0].number}
+
+
+def check_copied_files(sample: Sample, system: System) -> None:
+    """Without a readable record, even an empty volume might have rewritten files."""
+    (sample.folder / "empty").mkdir()
+    for record in system.path("/var/lib/nodebake/copied-files").iterdir():
+        fingerprint = record.read_bytes()[:32].decode()
+        assert not rewrites.are_possible(system, record.name, fingerprint, scan.scan(sample.folder / "empty"))
 
 
 def check_identity(sample: Sample, system: System, name: str, generation: int) -> None:
@@ -83,6 +137,8 @@ def check_identity(sample: Sample, system: System, name: str, generation: int) -
     removed_logins.learn_from(system, Mock(**{"send.return_value": "[]"}), generation, keeps_one=False)
     assert len(removed_logins.read(system)) == 1, "the machine has one SSH key"
     assert json.loads(system.text(paths.MANAGED_ACCOUNTS) or "") == {"admin": False}
+    if sample.is_at_least("0.5.0"):
+        assert (system.text(paths.CONSOLE_PASSWORD) or "").startswith("$7$"), "root's password has a hash for crypt(5)"
 
 
 def check_installation(sample: Sample, system: System, generation: int) -> None:
@@ -138,6 +194,8 @@ def check_keys(sample: Sample, system: System) -> None:
     assert system.read(paths.UPDATE_KEY) == (store / "update/control-1.key").read_bytes()
     assert system.read(paths.WORKERS_KEY) == (store / "update/_workers.key").read_bytes()
     assert (store / "encryption.key").read_text().strip() in (system.text(paths.ENCRYPTION_CONFIGURATION) or "")
+    if sample.is_at_least("0.5.0"):
+        assert system.read(paths.OBJECTS_KEY) == (store / "saved-objects.key").read_bytes()
 
 
 def check_objects(sample: Sample, system: System) -> None:

@@ -11,11 +11,11 @@ from nodebake.agent.host import generations
 from nodebake.agent.host.identity import identity
 from nodebake.agent.update.bundle import open_bundle
 from nodebake.builder.commands import main
-from nodebake.builder.credentials.encryption import Key
-from nodebake.builder.site import history, site_version
+from nodebake.builder.credentials.encryption import Key, read_recipients
+from nodebake.builder.site import history, history_file, site_version
 from nodebake.builder.sources.debian.versions import debian_versions
 from nodebake.builder.tasks.prepare import prepare_build
-from nodebake.protocol import descent, paths
+from nodebake.protocol import descent, paths, receipt
 from nodebake.protocol.facts import Topic
 from tests.conftest import copy_project, remove_folder
 from tests.frozen.samples import CLUSTER, Sample
@@ -31,9 +31,23 @@ STORE = f"{CLUSTER}.yaml.secrets"
 def test_a_site_keeps_its_keys_and_its_history(sample: Sample) -> None:
     with sample.read_whole("site") as site:
         add_image(site / "plain")
-        shutil.copytree(site / "plain", site / "encrypted", ignore=shutil.ignore_patterns(STORE), dirs_exist_ok=True)
+        own_files = shutil.ignore_patterns(*(path.name for path in (site / "encrypted").iterdir()))
+        shutil.copytree(site / "plain", site / "encrypted", ignore=own_files, dirs_exist_ok=True)
         check_site(sample, site / "encrypted", key=Key(site / "identity"))
         check_site(sample, site / "plain")
+        if sample.is_at_least("0.5.0"):
+            check_receipt(sample, site)
+            key = Key(site / "identity")
+            plain, encrypted = (read_recipients(site / form / STORE, key) for form in ("plain", "encrypted"))
+            assert plain.site and plain == encrypted, "a decrypted store remembers its site key"
+
+
+def check_receipt(sample: Sample, site: Path) -> None:
+    """The history has recorded the receipt that the site wrote after its update."""
+    report = receipt.read(site / receipt.file_name(CLUSTER))
+    assert report and report.is_finished and report.base == sample.generations[1]
+    signed = history_file.read(site / f"plain/{CLUSTER}.history")
+    assert signed and signed.history.receipt == report
 
 
 def check_site(sample: Sample, folder: Path, **options: Key) -> None:

@@ -1,7 +1,7 @@
 """The previous release reads what this version writes. Both run during an update, and after its rollback.
 
-If a test fails, a format has changed in a way that the previous release cannot follow. Many of its readers refuse a
-new field, and all refuse a new member of an enum. Put the new fact into a record of its own.
+If a test fails, a format has changed in a way that the previous release cannot follow. Its readers refuse a new member
+of an enum, for example. Put the new fact into a record of its own.
 """
 
 import json
@@ -19,24 +19,26 @@ from nodebake.builder.model.machine import DataDisk, MachineSettings
 from nodebake.builder.util.errors import Location
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.typed_json import Reader
+from tests.conftest import ROOT
 from tests.lab.previous_release import PREVIOUS
-from tests.support import artifacts, record_readers, samples
+from tests.support import artifacts, samples
 from tests.support.layout import IMAGES
 from tests.support.record_readers import plain, read_all
 from tests.support.record_values import all_readers
 from tests.support.record_writers import Writer
 
 SEEDS = range(12)  # more than the largest enum has members
-# The readers that record_readers.py does not have to use
+# After the next release, use that release's own record_readers.py.
+PREVIOUS_READERS = ROOT / "tests/frozen" / f"readers-of-{PREVIOUS.version}.txt"
+# The readers that record_readers.py does not have to use, by the ends of their names
 NOT_SHARED = (
-    "builder.",  # a build host refuses the site of a later version
-    "agent.etcd.member.data._ENDING_FILE",  # exists only while one command runs
-    "agent.volumes.transfer._ANSWERS",  # the previous release has no such program on its nodes
-    "agent.volumes.namespace_restores._PROGRESS",  # the previous release ignores this ConfigMap
-    "protocol.target.TARGET",  # is read as a part of the cluster's record and of the rollout
-    "agent.install.accounts._MANAGED",  # name -> bool, which has no fields
-    "agent.update.coordinator.readiness._BASELINE",  # title -> number, which has no fields
+    "._ENDING_FILE",  # exists only while one command runs
+    ".TARGET",  # is read as a part of the cluster's record and of the rollout
+    "._MANAGED",  # name -> bool, which has no fields
+    "._BASELINE",  # title -> number, which has no fields
 )
+# test_rollback_across_versions.py calls a node of the previous release.
+NODE_CALLS = ("the control plane's request", "the node's answer")
 
 
 @pytest.fixture(scope="module")
@@ -81,28 +83,26 @@ def test_this_version_reads_what_its_writers_have_stored(machines: dict[Path, di
 @pytest.mark.slow
 def test_the_previous_release_reads_the_same(machines: dict[Path, dict[str, Any]], tmp_path: Path) -> None:
     PREVIOUS.extract(tmp_path / "release")
-    environment = {"PYTHONPATH": str(tmp_path / "release" / "recipes")}
-    program = [sys.executable, "-P", record_readers.__file__, *machines]
+    environment = {"PYTHONPATH": f"{tmp_path}/release/recipes:{tmp_path}/release"}
+    program = [sys.executable, "-P", PREVIOUS_READERS, *machines]
     result = subprocess.run(program, env=environment, capture_output=True, text=True)
     assert (result.returncode, result.stderr) == (0, "")
     output = json.loads(result.stdout)
     assert output["version"] == PREVIOUS.version
     for root, previous in zip(machines, output["machines"], strict=True):
-        assert previous["repository"]["record"].pop("checked") == 0, "only the previous release keeps this time here"
-        for name, record in plain(read_all(root)).items():
-            assert previous[name] == known_part(record, previous[name]), name
+        assert previous["result of a copy"]["record"].pop("plan") == 0, "0.5.0 has kept this field only for 0.4.0"
+        current = plain(read_all(root))
+        for name, record in previous.items():
+            assert record == known_part(current[name], record), name
 
 
-@pytest.mark.slow
-def test_no_record_of_the_previous_release_is_left_out(
-    machines: dict[Path, dict[str, Any]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_no_record_is_left_out(machines: dict[Path, dict[str, Any]], monkeypatch: pytest.MonkeyPatch) -> None:
+    """A release cannot be changed afterwards, so its record_readers.py must already read all of its records."""
     used = set()
     convert = Reader.convert
     monkeypatch.setattr(Reader, "convert", lambda reader, value: (used.add(reader.kind), convert(reader, value))[1])
     read_all(next(iter(machines)))
-    PREVIOUS.extract(tmp_path / "release")
-    package = tmp_path / "release" / "recipes" / "nodebake"
-    unused = [name for name, reader in all_readers().items() if reader.kind not in used]
-    in_old_modules = [name for name in unused if package.joinpath(*name.split(".")[:-1]).with_suffix(".py").exists()]
-    assert [name for name in in_old_modules if not name.startswith(NOT_SHARED)] == []
+    stored = {name: reader for name, reader in all_readers().items() if reader.name not in NODE_CALLS}
+    unused = [name for name, reader in stored.items() if reader.kind not in used]
+    # A build host refuses the site of a later version.
+    assert [name for name in unused if not name.startswith("builder.") and not name.endswith(NOT_SHARED)] == []

@@ -7,7 +7,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pyrage
 import pytest
 
 from nodebake.builder.credentials import encryption
@@ -27,13 +26,12 @@ PROGRAM = """\
 import json, shutil, sys
 from pathlib import Path
 from nodebake.builder.commands import main
-from nodebake.builder.credentials.encryption import Key
 from nodebake.builder.site import history
 from nodebake.protocol.descent import Head
 from tests.support.build_host import Host
 
 folder = Path(sys.argv[1])
-host = Host(folder / "plain")
+host = Host(folder / "encrypted")
 file = host.root / "ha.yaml"
 host.record(file)
 for names in (["worker-1", "admin.conf"], ["ca", "service-account", "encryption"]):
@@ -47,20 +45,21 @@ summary = {
     "head": Head(recorded.lineage, recorded.facts).to_json(),
 }
 (folder / "summary.json").write_text(json.dumps(summary))
-host = Host(shutil.copytree(host.root, folder / "encrypted", ignore=shutil.ignore_patterns("build")))
-main.encrypt(host.create_build(host.root / "ha.yaml", key=Key(folder / "identity")), [])
+host = Host(shutil.copytree(host.root, folder / "plain", ignore=shutil.ignore_patterns("build")))
+main.decrypt(host.create_build(host.root / "ha.yaml"))
 """
 
 
 @pytest.fixture(scope="module")
 def previous(module_path: Path) -> Path:
-    """A directory with the sites `plain` and `encrypted`, and the summary that the previous release has written."""
+    """A directory with the sites `plain` and `encrypted`, and the summary that the previous release has written.
+
+    The site key is where that release has saved it.
+    """
     source = module_path / "source"
     PREVIOUS.extract(source)
-    (module_path / "plain").mkdir()
-    (module_path / "plain/ha.yaml").write_text(WITH_WORKER)
-    (module_path / "identity").touch(mode=0o600)
-    (module_path / "identity").write_text(f"{pyrage.x25519.Identity.generate()}\n")
+    (module_path / "encrypted").mkdir()
+    (module_path / "encrypted/ha.yaml").write_text(WITH_WORKER)
     environment = {**os.environ, "PYTHONPATH": str(source / "recipes")}
     subprocess.run([sys.executable, "-c", PROGRAM, module_path], cwd=source, env=environment, check=True)
     return module_path
@@ -78,10 +77,9 @@ def test_a_site_keeps_its_keys_its_cluster_id_and_its_generation_ids(previous: P
     assert running and facts.built_with(running.facts) == PREVIOUS.version
     host = Host(shutil.copytree(previous / site, tmp_path / site, ignore=shutil.ignore_patterns("build")))
     file = host.file("ha.yaml", f"{WITH_WORKER}kubelet: {{maxPods: 90}}\n")
-    key = encryption.Key(previous / "identity")
 
     site_version.check(file, set())
-    build = host.record(file, key=key)
+    build = host.record(file)
 
     recorded = history.recorded(build)
     assert build.secrets.cluster_id == summary["cluster"]
@@ -92,7 +90,7 @@ def test_a_site_keeps_its_keys_its_cluster_id_and_its_generation_ids(previous: P
     for topic in (Topic.MACHINES, Topic.CREDENTIALS, facts.REVOKED):
         assert recorded.facts[topic] == running.facts[topic]
     if site == "encrypted":
-        encryption.decrypt(build.store_dir, key)
+        encryption.decrypt(build.store_dir, build.key)
     old_secrets = secrets_in(previous / "plain/ha.yaml.secrets")
     assert Path("backup.key") in old_secrets
     assert old_secrets.items() <= secrets_in(build.store_dir).items()

@@ -56,6 +56,7 @@ class Release:
 _COMMITS = {
     "0.3.0": "73d1bf070c7ef466cb30f8ba346d67936b2a35f4",
     "0.4.0": "757c8c34ebfde7bf66f1554e740af8ade93cfddd",
+    "0.5.0": "ac581f0aabebd47ca1606e7c145303a7c53e311a",
 }
 RELEASES = {version: Release(version, commit) for version, commit in _COMMITS.items()}
 PREVIOUS = list(RELEASES.values())[-1]

@@ -1,12 +1,12 @@
 """Read each record that machines store or exchange, with the functions that the agent uses.
 
-This file also runs as a program with the source of the previous release, so it uses only what both versions have. The
-program reads the machines in the folders that it gets as arguments, and prints the results as JSON.
+After a release, its copy of this file runs as a program, and reads what the next version's record_writers.py has
+written. So keep the names of the results, and of the files that they come from. The program reads the machines in the
+folders that it gets as arguments, and prints the results as JSON.
 """
 
 import base64
 import json
-import re
 import sys
 from collections.abc import Mapping
 from contextlib import nullcontext
@@ -20,36 +20,40 @@ from nodebake.agent.content.node_users import NodeUsers
 from nodebake.agent.controller import inventory, inventory_configmap, object_record
 from nodebake.agent.controller.charts import ledger, release_rollback, releases
 from nodebake.agent.controller.checkpoint import Checkpoint, Kind
-from nodebake.agent.etcd import backups, database
+from nodebake.agent.etcd import backups, database, uploads
 from nodebake.agent.etcd.member import data, peers, recover, roster
 from nodebake.agent.host import data_disks, generations, identity
 from nodebake.agent.host.system import System
 from nodebake.agent.install import accounts, changes, cluster_record, entry, machine_settings, removed_logins, rollback
 from nodebake.agent.kube.client import ApiError
+from nodebake.agent.restore import interim
 from nodebake.agent.restore.bundles import Index
 from nodebake.agent.restore.progress import Progress
 from nodebake.agent.status import cluster_objects, target
-from nodebake.agent.update.command import node_files, volume_plan
+from nodebake.agent.update.command import earlier_data, node_files
+from nodebake.agent.update.coordinator import held_claims
 from nodebake.agent.update.machine import activation
-from nodebake.agent.volumes import survey
+from nodebake.agent.volumes import expiry, index, listing, namespace_restores, series, survey, swap, verified
+from nodebake.agent.volumes.directory import Directory
 from nodebake.protocol import image_catalog, paths, rotation, update_round, versions
 from nodebake.protocol.choices import Choices
 from nodebake.protocol.descent import Head
+from nodebake.protocol.findings import Findings
 from nodebake.protocol.generation import Generation
 from nodebake.protocol.installer_settings import Settings
 from nodebake.protocol.parts import PartDescription
+from nodebake.protocol.receipt import RECEIPT
 from nodebake.protocol.rollout import MachineReport, Rollout
 from nodebake.protocol.target import Build
-
-try:
-    from nodebake.agent.etcd import uploads
-except ImportError:  # the previous release has these functions in another module
-    from nodebake.agent.etcd import backup_target as uploads
 
 BUILD = Build(Generation(1, "a" * 12))
 BACKUP = "/backup"
 VOLUME = f"{survey.VOLUMES}/volume"
 CLAIM = {"metadata": {"uid": "claim"}}
+BOUND = {"spec": {"claimRef": {"namespace": "a", "name": "b", "uid": "claim"}}, "status": {"phase": "Bound"}}
+BOUND_AT = 1
+DIRECTORY = "/srv/volume"
+NODE = "/api/v1/nodes/worker-1"
 RESULT_FILE = f"{paths.UPDATE_RUNTIME}/result.json"
 
 
@@ -67,7 +71,11 @@ class Api:
             return self._objects[path]
         if method == "POST":
             path += f"/{body['metadata']['name']}"
-        self._objects[path] = body | {"metadata": body.get("metadata", {}) | {"resourceVersion": "1"}}
+        metadata = body.get("metadata", {}) | {"resourceVersion": "1"}
+        if method == "PATCH" and "annotations" in metadata:
+            earlier = self._objects.get(path, {}).get("metadata", {})
+            metadata["annotations"] = earlier.get("annotations", {}) | metadata["annotations"]
+        self._objects[path] = body | {"metadata": metadata}
         self._file.write_text(json.dumps(self._objects))
         return self._objects[path]
 
@@ -82,7 +90,8 @@ def read_all(root: Path) -> dict[str, Any]:
     system = System(root)
     api = Api(root)
     with patch("nodebake.agent.kube.masters.connect", lambda *_: nullcontext(api)):
-        return _node_files(system) | _state(system) | _messages(system) | _etcd(system) | _cluster(system, api)
+        on_machine = _node_files(system) | _state(system) | _messages(system) | _etcd(system)
+        return on_machine | _cluster(system, api) | _volumes(system, api)
 
 
 def _node_files(system: System) -> dict[str, Any]:
@@ -100,13 +109,9 @@ def _node_files(system: System) -> dict[str, Any]:
         "versions": versions.installed(system.path(paths.VERSIONS)),
         "settings": PartDescription.parse(system.text(paths.SETTINGS_PART)),
         "content users": NodeUsers(system.path(paths.CONTENT_USERS))._current(),
-        "accounts": {name: list(_values(account)) for name, account in accounts._wanted(system).items()},
+        "accounts": {name: list(account) for name, account in accounts._wanted(system).items()},
         "data disks": data_disks.listed(system),
     }
-
-
-def _values(account: Any) -> Any:
-    return (account["keys"], account["passwordHash"]) if isinstance(account, dict) else account  # a dict in 0.4.0
 
 
 def _state(system: System) -> dict[str, Any]:
@@ -153,14 +158,12 @@ def _etcd(system: System) -> dict[str, Any]:
         about = database.ABOUT_KEY, system.read("about")
         with patch.object(database, "_key_value", lambda _: about), patch.object(database, "revision", lambda _: 1):
             contents = database.inspect(system.path("about"))
-    # 0.4.0 has _parse_candidates().
-    parse_candidates = getattr(recover, "_parse_candidates", None) or recover._CANDIDATES.parse
     return {
         "record in etcd": cluster_record._decode(base64.b64decode(system.read("etcd record"))),
         "about": [contents.cluster, contents.kubernetes],
         "member record": data.read_record(system.path("member")),
         "member state": _answer(system.read("member state"), peers.parse_state),
-        "candidates": _answer(system.read("candidates"), parse_candidates),
+        "candidates": _answer(system.read("candidates"), recover._CANDIDATES.parse),
     }
 
 
@@ -185,10 +188,30 @@ def _cluster(system: System, api: Api) -> dict[str, Any]:
         "inventory record": inventory_configmap.get(api),
         "undo: base": checkpoint.base(),
         "undo: build": node_files.saved_objects(checkpoint).objects,
-        "undo: copies": _copies(system, checkpoint),
+        "undo: copies": [record.id for record in earlier_data.read(checkpoint).values() if record.id],
         "undo: release": [release.saved, release.outcome, release._saved_objects],
         "repository": survey.Record.read(api),
         "result of a copy": survey.Claim("a/b", CLAIM, api.call("GET", VOLUME), [], Mock()).result,
+    }
+
+
+def _volumes(system: System, api: Api) -> dict[str, Any]:
+    volume = api.call("GET", VOLUME) | BOUND
+    node = api.call("GET", NODE)
+    directory = Directory(system, DIRECTORY)
+    return {
+        "target index": index._INDEX.parse(system.read("target index")),
+        "namespace restores": namespace_restores.read(api),
+        "held by a rollback": held_claims.held(Mock(items=lambda _: [volume])),
+        "held data": swap.whole_label(directory, BOUND_AT),
+        "series": series.continued_by(volume),
+        "set-aside data": listing.of_node(node),
+        "ages of set-aside data": expiry._read(system),
+        "verified copies": verified.of_node(node),
+        "earlier installation": Findings.of(node),
+        "volumes of the empty cluster": interim.pending(system),
+        "undo: earlier data": earlier_data.read(Checkpoint(api, BUILD)),
+        "receipt": RECEIPT.parse(system.read("receipt")),
     }
 
 
@@ -197,13 +220,6 @@ def _position(system: System) -> list[Any]:
     advice = ("etcd was restored", "the restore of the site")
     line, warnings = target.state(system)
     return [line, [warning for warning in warnings if not warning.startswith(advice)]]
-
-
-def _copies(system: System, checkpoint: Checkpoint) -> list[str]:
-    """Return the IDs of the copies from before an update."""
-    if hasattr(volume_plan, "rollback_advice"):  # 0.4.0
-        return re.findall("--copy (.*?) --yes", volume_plan.rollback_advice(system, BUILD))
-    return [record.id for record in volume_plan.earlier_data.read(checkpoint).values() if record.id]
 
 
 def plain(value: Any) -> Any:

@@ -23,27 +23,43 @@ from nodebake.agent.host import generations
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.install import changes, cluster_record, removed_logins, site_address
+from nodebake.agent.restore import interim
 from nodebake.agent.restore.bundles import Index
 from nodebake.agent.restore.progress import Progress
 from nodebake.agent.status.cluster_objects import Release
-from nodebake.agent.update.command import node_files
+from nodebake.agent.update.command import data_rollback, node_files
 from nodebake.agent.update.command.earlier_data import EarlierData
 from nodebake.agent.update.machine import activation
-from nodebake.agent.volumes import survey
+from nodebake.agent.volumes import (
+    expiry,
+    hold_owner,
+    index,
+    listing,
+    namespace_restores,
+    proofs,
+    sealed,
+    series,
+    survey,
+    swap,
+)
+from nodebake.agent.volumes.directory import Directory
+from nodebake.agent.volumes.set_aside import Entry
 from nodebake.builder.model.files import File
 from nodebake.protocol import paths
 from nodebake.protocol.choices import Choices
 from nodebake.protocol.descent import Head
 from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.findings import Findings
 from nodebake.protocol.image_catalog import Catalog
 from nodebake.protocol.installer_settings import Settings
 from nodebake.protocol.manifest import Part
+from nodebake.protocol.receipt import Receipt
 from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import MachineReport, Rollout
 from nodebake.protocol.target import Position
 from nodebake.protocol.update_round import UpdateRound
-from tests.support.record_readers import BACKUP, BUILD, CLAIM, RESULT_FILE, VOLUME, Api
+from tests.support.record_readers import BACKUP, BOUND_AT, BUILD, CLAIM, DIRECTORY, NODE, RESULT_FILE, VOLUME, Api
 from tests.support.record_values import example
 
 
@@ -74,8 +90,11 @@ class Writer:
             self._etcd()
             self._config_maps()
             self._undo_records()
+            self._backup()
+            self._hold()
+            self._nodes()
 
-    def _new(self, kind: Any, name: str = "", **fixed: Any) -> Any:
+    def _new(self, kind: Any, name: str = "", /, **fixed: Any) -> Any:
         value = example(kind, self._seed)
         if fixed:
             value = value._replace(**fixed) if isinstance(value, tuple) else replace(value, **fixed)
@@ -107,6 +126,7 @@ class Writer:
         site_address.store(system, choices.site)
         content_index.Index(system.root).write(self._new(dict[str, content_index.Entry], "content index"))
         self._new(Progress, "site restore").store(system)
+        interim.remember(system, self._new(dict[str, str], "volumes of the empty cluster"))
         self._write(paths.UPLOAD_RESULT, asdict(self._new(uploads._Result, "upload result")))
         contents, installation = self.written["backup description"] = [self._new(database.Contents), self._new(str)]
         backups._write_description(system.path(BACKUP), contents, installation)
@@ -117,7 +137,7 @@ class Writer:
         self._write(paths.POSITION, [self._new(Position), "reason"])
         self._write(paths.LAST_ROLLOUT, self._new(Rollout).document())
         digest = inventory.parse(self._system.read(paths.INVENTORY)).digest
-        report = self._new(ApplyReport, artifact=digest, deployed="build", waiting="")  # only this version shows a wait
+        report = self._new(ApplyReport, artifact=digest, deployed="build")
         self._write(paths.CONTROLLER_STATUS, asdict(report))
         charts = {"deployed": "build", "warnings": ["warning"], "releases": [asdict(self._new(Release))]}
         self._write(paths.CHARTS_STATUS, charts)
@@ -131,6 +151,7 @@ class Writer:
         self._write("catalog", self._new(Catalog, "catalog").encode())
         self._write("installer", self._new(Settings, "installer settings").to_json())
         self._write("site index", self._new(Index, "site index").to_json())
+        self._write("receipt", self._new(Receipt, "receipt").to_json())
 
     def _etcd(self) -> None:
         member = Mock()
@@ -173,3 +194,33 @@ class Writer:
         checkpoint.save(Kind.COPY, "a/not-copied", EarlierData("NOT COPIED").document())
         secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "password"}}
         checkpoint.save(Kind.RELEASE, "a/b", self._new(release_rollback._SavedRelease, objects=[secret])._asdict())
+
+    def _backup(self) -> None:
+        target = Mock(system=self._system, find=lambda *_: [])
+        target.upload = lambda file, _: self._write("target index", file.read_bytes())
+        with patch.object(sealed, "seal", lambda *arguments: arguments[-1]):
+            index.Contents(target, Mock()).change(lambda _: self._new(index.Index, "target index"))
+        progress = self._new(namespace_restores.Progress)
+        namespace_restores.write(self._api, "a", progress)
+        self.written["namespace restores"] = {"a": progress}
+        series.record(self._api, CLAIM | {"spec": {"volumeName": Path(VOLUME).name}}, self._new(str, "series"))
+
+    def _hold(self) -> None:
+        """If a rollback returns the machines before the objects, the previous release has to end this hold."""
+        hold = hold_owner.Hold(hold_owner.Owner.ROLLBACK, data_rollback._COMMAND)
+        hold_owner.write(self._api, {"metadata": {"name": Path(VOLUME).name}}, hold)
+        self.written["held by a rollback"] = {"a/b"}
+        directory = Directory(self._system, DIRECTORY)
+        directory.content.mkdir(parents=True)
+        swap.record_whole(directory, BOUND_AT, self._new(str, "held data"))
+
+    def _nodes(self) -> None:
+        entry = self._new(Entry, name="deleted-20270101T000000Z-0123abcd")
+        published = self._new(listing.Listing, "set-aside data", entries=[entry])
+        annotations = {listing.ANNOTATION: json.dumps(asdict(published))}
+        self._api.call("PATCH", NODE, {"metadata": {"annotations": annotations}})
+        self._api.call("PATCH", NODE, self._new(Findings, "earlier installation").patch())
+        confirmed = self.written["verified copies"] = {"claim": self._new(proofs.Proof)}
+        proofs._write(self._api, {"metadata": {"name": Path(NODE).name}}, confirmed)
+        accounts = self._new(dict[str, expiry._Account], "ages of set-aside data")
+        self._write(expiry.AGES, {key: asdict(account) for key, account in accounts.items()})
