@@ -71,7 +71,7 @@ The backup target or its key is compromised:
 A site is restored from a hostile target:
   - unit/agent/restore/test_site.py::test_a_backup_of_etcd_needs_a_trusted_key_and_its_generation
   - unit/agent/restore/test_site.py::test_images_with_a_retired_key_need_an_answer
-  - unit/agent/volumes/test_choice.py::test_a_retired_key_needs_more_than_yes
+  - unit/agent/backup/test_choice.py::test_a_retired_key_needs_more_than_yes
   - unit/agent/restore/test_site.py::test_a_copy_that_may_not_be_the_newest_needs_an_answer
   - integration/test_site_restore.py::test_only_the_machines_own_index_and_intact_blobs_are_accepted
   - integration/test_catch_up.py::test_a_control_plane_of_an_abandoned_cluster_catches_up_even_after_it_has_lost_etcd
@@ -160,7 +160,7 @@ A read-only kubeconfig is abused:
 
 A tenant attacks the backup of volumes:
   - integration/test_volume_copies.py::test_a_hostile_tenant_stops_only_its_own_copies
-  - unit/agent/volumes/test_archive.py::test_anything_else_is_refused
+  - unit/agent/volume_service/test_tar_check.py::test_anything_else_is_refused
   - unit/protocol/test_claims.py::test_an_unusable_command_is_named
   - integration/test_volume_copies.py::test_a_slow_namespace_stops_neither_other_namespaces_nor_a_command
   - integration/test_volume_transport.py::test_a_large_claim_leaves_room_for_a_small_one
@@ -178,13 +178,13 @@ A worker attacks the backup of volumes:
 A tenant attacks the node through its volume:
   - integration/test_volume_transport.py::test_restic_sees_only_the_volume
   - integration/test_volume_transport.py::test_a_forged_snapshot_writes_nothing_outside_of_the_volume
-  - unit/agent/volumes/test_still.py::test_a_link_in_place_of_a_directory_leads_nowhere
-  - unit/agent/volumes/test_tree.py::test_a_pod_that_swaps_entries_for_links_gets_no_file_of_the_node
-  - unit/agent/volumes/test_tree.py::test_dangerous_entries_are_left_out
-  - unit/agent/volumes/test_tree.py::test_nothing_is_written_through_a_link
-  - unit/agent/volumes/test_on_node.py::test_a_tenant_cannot_direct_a_restore_out_of_its_volume
-  - unit/agent/volumes/test_on_node.py::test_a_tenant_cannot_redirect_the_replaced_data
-  - unit/agent/volumes/test_on_node.py::test_a_copy_cannot_fill_the_disk
+  - unit/agent/volume_service/test_consistent_read.py::test_a_link_in_place_of_a_directory_leads_nowhere
+  - unit/agent/volumes/test_tar_stream.py::test_a_pod_that_swaps_entries_for_links_gets_no_file_of_the_node
+  - unit/agent/volumes/test_tar_stream.py::test_dangerous_entries_are_left_out
+  - unit/agent/volumes/test_tar_stream.py::test_nothing_is_written_through_a_link
+  - unit/agent/volume_service/test_holds.py::test_a_tenant_cannot_direct_a_restore_out_of_its_volume
+  - unit/agent/volume_service/test_holds.py::test_a_tenant_cannot_redirect_the_replaced_data
+  - unit/agent/volume_service/test_holds.py::test_a_copy_cannot_fill_the_disk
   - unit/agent/volumes/test_set_aside.py::test_the_pods_of_a_mount_point_cannot_redirect_the_deletion
   - unit/agent/volumes/test_set_aside.py::test_data_returns_only_to_a_claim_with_its_name_and_survives_an_interruption
 

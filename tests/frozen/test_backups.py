@@ -9,6 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.agent.backup import copy_to_node
+from nodebake.agent.backup_store import added_images, catalog, objects
+from nodebake.agent.backup_store.index import Contents
 from nodebake.agent.content.index import FINISHED, parse_entries
 from nodebake.agent.content.store import IMAGE, Store
 from nodebake.agent.controller import object_record
@@ -20,8 +23,6 @@ from nodebake.agent.install import cluster_record
 from nodebake.agent.kube.client import Api
 from nodebake.agent.kube.client_certificates import Identity, kubernetes_ca
 from nodebake.agent.restore import bundles
-from nodebake.agent.volumes import added_images, catalog, delivery, objects
-from nodebake.agent.volumes.index import Contents
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
 from tests.frozen.samples import CLUSTER, Sample
@@ -120,7 +121,7 @@ def check_volumes(sample: Sample, found: catalog.Catalog) -> None:
     assert [copy.name for copy in copies] == ["default/data", *others]
     for copy in copies:
         assert (copy.node, copy.is_consistent) == ("worker-1", True)
-        with tarfile.open(fileobj=io.BytesIO(b"".join(delivery.chunks_of(copy)))) as archive:
+        with tarfile.open(fileobj=io.BytesIO(b"".join(copy_to_node.chunks_of(copy)))) as archive:
             [note] = [member for member in archive if Path(member.name) == Path("note")]
             assert archive.extractfile(note).read() == b"saved\n"
     for repository in {*found.repositories, *(copy.repository for copy in copies)}:

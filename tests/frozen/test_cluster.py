@@ -6,6 +6,10 @@ from http import HTTPStatus
 from pathlib import Path
 from unittest.mock import patch
 
+from nodebake.agent.backup import downtime, namespace_restores
+from nodebake.agent.backup.hold_owner import Owner
+from nodebake.agent.backup_store import bound_claims, series
+from nodebake.agent.backup_store.target_status import TargetStatus
 from nodebake.agent.controller import inventory_configmap, object_record
 from nodebake.agent.controller.charts import ledger, releases
 from nodebake.agent.controller.charts.records import ReleaseRecords
@@ -16,9 +20,8 @@ from nodebake.agent.kube.client import Api, ApiError
 from nodebake.agent.restore.application import work
 from nodebake.agent.update.command import earlier_data, node_files, volume_obstacles
 from nodebake.agent.update.coordinator import held_claims, readiness, rollout_configmap
-from nodebake.agent.volumes import downtime, listing, namespace_restores, series, survey, verified
+from nodebake.agent.volumes import set_aside_list, verified_copies
 from nodebake.agent.volumes.directory import Directory, LocalVolume
-from nodebake.agent.volumes.hold_owner import Owner
 from nodebake.protocol.rollout import RolloutState
 from nodebake.protocol.target import Build
 from tests.frozen.samples import Sample
@@ -91,13 +94,13 @@ def check_rollout(sample: Sample, api: Api) -> None:
 
 
 def check_claim(sample: Sample, api: Api) -> None:
-    claim = {claim.name: claim for claim in survey.read(api, has_target=True)}["default/data"]
+    claim = {claim.name: claim for claim in bound_claims.read(api, has_target=True)}["default/data"]
     volume = LocalVolume.of(claim.volume)
     assert claim.is_covered and volume and sample.machine(volume.node).exists(f"{volume.path}/note")
     if sample.version == "0.3.0":  # which makes no copies
         return
     assert claim.result.last_good and not claim.result.problem
-    record = survey.Record.read(api)
+    record = TargetStatus.read(api)
     if sample.version == "0.4.0":
         [repository] = (sample.unpack("target") / "frozen").glob("restic-*")
         assert list(record.repositories) == [repository.name]
@@ -116,15 +119,15 @@ def check_unfinished_restores(api: Api) -> None:
     assert "kubectl nodebake restore namespace shop" in advice
     assert re.search("kubectl nodebake restore default/held --copy [0-9a-f]{8}", advice)
     [(namespace, progress)] = namespace_restores.read(api).items()
-    assert (namespace, progress.has_data) == ("shop", False) and progress.target in survey.Record.read(api).targets
+    assert (namespace, progress.has_data) == ("shop", False) and progress.target in TargetStatus.read(api).targets
 
 
 def check_nodes(api: Api) -> None:
     """The worker lists its set-aside data, and the control plane has verified the copies of that data."""
     [_, worker] = api.items("/api/v1/nodes")
-    entries = listing.of_node(worker).entries
+    entries = set_aside_list.of_node(worker).entries
     copied = {entry.uid if entry.is_deleted else entry.copy for entry in entries} - {""}
-    assert len(copied) == 4 and verified.of_node(worker).keys() == copied
+    assert len(copied) == 4 and verified_copies.of_node(worker).keys() == copied
 
 
 def check_checkpoint(sample: Sample, api: Api) -> None:

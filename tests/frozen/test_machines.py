@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.backup_store import repository
 from nodebake.agent.content.index import FINISHED
 from nodebake.agent.content.store import IMAGE, Store
 from nodebake.agent.controller import inventory
@@ -24,7 +25,8 @@ from nodebake.agent.status import addons, cluster_objects, etcd_disk, first_boot
 from nodebake.agent.update import bundle, progress
 from nodebake.agent.update.command import machine_list
 from nodebake.agent.update.machine import activation
-from nodebake.agent.volumes import expiry, holds, listing, repository, rewrites, scan, set_aside
+from nodebake.agent.volume_service import changed_files, holds, set_aside_expiry
+from nodebake.agent.volumes import scan, set_aside, set_aside_list
 from nodebake.agent.volumes.directory import Directory, LocalVolume
 from nodebake.protocol import facts, netplan, paths, restarts, rotation, versions
 from nodebake.protocol.parts import PartDescription
@@ -74,7 +76,7 @@ def test_a_worker(sample: Sample, monkeypatch: pytest.MonkeyPatch) -> None:
 def set_aside_notes(system: System) -> dict[tuple[str, str], str]:
     """Return the claim and the kind of each piece of set-aside data -> the text of its file."""
     notes = {}
-    for entry in expiry.entries(system):
+    for entry in set_aside_expiry.entries(system):
         assert entry.days_left == (7 if entry.is_deleted else None), "only the data of a deleted claim has a term"
         with set_aside.taken(system, entry) as folder:
             notes[entry.claim, entry.name.partition("-")[0]] = (folder / "note").read_text()
@@ -107,8 +109,8 @@ def check_set_aside_data(sample: Sample, system: System) -> None:
         ("default/held", "before"): "saved\n",
         ("default/held", "replaced"): "replaced\n",
     }
-    entries = expiry.entries(system)
-    assert all(entry.size for entry in entries) and set(listing.of_machine(system).entries) == set(entries)
+    entries = set_aside_expiry.entries(system)
+    assert all(entry.size for entry in entries) and set(set_aside_list.of_machine(system).entries) == set(entries)
     assert {entry.way_back for entry in entries if entry.copy} == {sample.generations[0].number}
 
 
@@ -117,7 +119,7 @@ def check_copied_files(sample: Sample, system: System) -> None:
     (sample.folder / "empty").mkdir()
     for record in system.path("/var/lib/nodebake/copied-files").iterdir():
         fingerprint = record.read_bytes()[:32].decode()
-        assert not rewrites.are_possible(system, record.name, fingerprint, scan.scan(sample.folder / "empty"))
+        assert not changed_files.are_possible(system, record.name, fingerprint, scan.scan(sample.folder / "empty"))
 
 
 def check_identity(sample: Sample, system: System, name: str, generation: int) -> None:

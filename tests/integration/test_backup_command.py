@@ -9,8 +9,8 @@ import time
 import pytest
 
 from nodebake.agent.host.system import System
-from nodebake.agent.volumes import backup_command
-from nodebake.agent.volumes.containers import BUNDLES
+from nodebake.agent.volume_service import backup_command
+from nodebake.agent.volume_service.containers import BUNDLES
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from tests.support.local_volumes import wait

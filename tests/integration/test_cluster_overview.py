@@ -13,6 +13,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.backup import downtime, namespace_restores
+from nodebake.agent.backup.hold_owner import Hold, Owner
+from nodebake.agent.backup_store import target_status
 from nodebake.agent.cli import copies, upload
 from nodebake.agent.controller import object_record
 from nodebake.agent.controller.charts import ledger, state
@@ -22,8 +25,6 @@ from nodebake.agent.etcd import backup_target, uploads
 from nodebake.agent.kube.client import MERGE, ApiError
 from nodebake.agent.status import applications, running
 from nodebake.agent.status.overview import Kind, Overview
-from nodebake.agent.volumes import downtime, namespace_restores, survey
-from nodebake.agent.volumes.hold_owner import Hold, Owner
 from nodebake.protocol import claims
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.exit_codes import ExitCode
@@ -189,7 +190,7 @@ def test_backups_are_current_only_if_the_target_has_everything(site: Site, monke
     assert "no recent whole copy of shop" in texts(site, Kind.BACKUP, hours_later=14)
     assert "no backup of etcd since" in texts(site, Kind.BACKUP, hours_later=14)
 
-    survey.note(site.plane.control_plane, problem="an outage that has ended")
+    target_status.update(site.plane.control_plane, problem="an outage that has ended")
     assert upload.upload_backups(due=False) == ExitCode.OK
     assert "The backup target is up to date" in capsys.readouterr().out
 

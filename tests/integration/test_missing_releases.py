@@ -9,6 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.agent.backup import choice
+from nodebake.agent.backup.hold_owner import Owner
+from nodebake.agent.backup.object_collector import Collector
 from nodebake.agent.controller import inventory, inventory_configmap, object_record
 from nodebake.agent.controller.charts import ledger, saved_releases, state
 from nodebake.agent.controller.charts.records import ReleaseRecords, stamp_of
@@ -18,9 +21,6 @@ from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE
 from nodebake.agent.update.command import missing_plan, saved_data
 from nodebake.agent.update.command.missing_plan import MissingPlan
-from nodebake.agent.volumes import choice
-from nodebake.agent.volumes.collector import Collector
-from nodebake.agent.volumes.hold_owner import Owner
 from nodebake.builder.model.cluster import HelmChart, ManifestFile
 from nodebake.builder.model.resources import resource
 from nodebake.protocol.errors import AgentError, UpdateError

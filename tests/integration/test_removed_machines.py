@@ -17,9 +17,8 @@ from nodebake.agent.controller.node_labels import cache_node
 from nodebake.agent.host.system import System
 from nodebake.agent.kube import masters
 from nodebake.agent.kube.client import MERGE
-from nodebake.agent.kube.resources import NODES
+from nodebake.agent.kube.resources import NODES, VOLUMES
 from nodebake.agent.update.command import node_plan
-from nodebake.agent.volumes.survey import VOLUMES
 from nodebake.builder.render import overlays
 from nodebake.protocol.facts import REVOKED
 from nodebake.protocol.types import Json

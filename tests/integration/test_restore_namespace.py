@@ -15,6 +15,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.backup import downtime, namespace_restores, restore, save, schedule
+from nodebake.agent.backup_store import session
+from nodebake.agent.backup_store.index import Contents
 from nodebake.agent.cli import parser, restore_namespace
 from nodebake.agent.cli import restore as command
 from nodebake.agent.controller import inventory_configmap, object_record
@@ -23,11 +26,8 @@ from nodebake.agent.controller.charts.records import ReleaseRecords, stamp_of
 from nodebake.agent.etcd import backup_target, backups, uploads
 from nodebake.agent.kube import masters
 from nodebake.agent.kube.client import MERGE, try_call
-from nodebake.agent.kube.resources import CONFIG_MAPS
+from nodebake.agent.kube.resources import CONFIG_MAPS, VOLUMES
 from nodebake.agent.restore.application import main, moments, work
-from nodebake.agent.volumes import downtime, namespace_restores, restore, save, schedule, session
-from nodebake.agent.volumes.index import Contents
-from nodebake.agent.volumes.survey import VOLUMES
 from nodebake.builder.model.cluster import HelmChart, ManifestFile
 from nodebake.builder.model.resources import RBAC, resource
 from nodebake.protocol import paths

@@ -8,11 +8,12 @@ import pyrage
 import pytest
 import yaml
 
+from nodebake.agent.backup import object_collector
+from nodebake.agent.backup_store import objects
 from nodebake.agent.etcd import backup_target
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE
-from nodebake.agent.volumes import collector, objects
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
@@ -73,9 +74,9 @@ def test_what_a_restore_needs_is_collected_and_nothing_that_changes_by_itself(ap
     eventually(lambda: version in api.text("/apis"), "the API is served")
     widgets = f"/apis/{version}/namespaces/shop/{crd['spec']['names']['plural']}"
     create(api, widgets, "a", apiVersion=version, kind="Widget")
-    eventually(lambda: "Widget a" in titles(collector.Collector(api).collect("shop")), "the API is discovered")
+    eventually(lambda: "Widget a" in titles(object_collector.Collector(api).collect("shop")), "the API is discovered")
 
-    first = collector.Collector(api).collect("shop")
+    first = object_collector.Collector(api).collect("shop")
     assert not first.gaps
     assert titles(first) == {
         "Namespace shop",
@@ -94,19 +95,19 @@ def test_what_a_restore_needs_is_collected_and_nothing_that_changes_by_itself(ap
     create(api, f"{SHOP}/events", "news", involvedObject={"namespace": "shop"})
     create(api, "/apis/coordination.k8s.io/v1/namespaces/shop/leases", "leader")
     api.call("PATCH", f"{SHOP}/persistentvolumeclaims/data/status", {"status": {"phase": "Bound"}}, kind=MERGE)
-    assert collector.Collector(api).collect("shop") == first
+    assert object_collector.Collector(api).collect("shop") == first
 
     api.call("DELETE", SHOP)
-    assert "shop" not in [item["metadata"]["name"] for item in collector.namespaces(api)]
+    assert "shop" not in [item["metadata"]["name"] for item in object_collector.namespaces(api)]
 
 
 def test_huge_objects_and_a_silent_api_are_gaps_and_the_rest_is_collected(api, monkeypatch):
-    monkeypatch.setattr(collector, "_MEMORY", 2_000_000)
+    monkeypatch.setattr(object_collector, "_MEMORY", 2_000_000)
     create(api, "/api/v1/namespaces", "huge")
     create(api, "/api/v1/namespaces/huge/secrets", "password")
     for number in range(3):
         create(api, "/api/v1/namespaces/huge/configmaps", f"large-{number}", data={"a": "a" * 900_000})
-    found = collector.Collector(api).collect("huge")
+    found = object_collector.Collector(api).collect("huge")
     assert titles(found) == {"Namespace huge", "Secret password"}
     assert found.gaps == ("the configmaps are missing: the namespace's objects need more than 2 MB of memory",)
 
@@ -114,8 +115,8 @@ def test_huge_objects_and_a_silent_api_are_gaps_and_the_rest_is_collected(api, m
         spec = {"group": group, "version": "v1", "groupPriorityMinimum": 9, "versionPriority": 9}
         spec |= {"service": {"namespace": "huge", "name": "absent"}, "insecureSkipTLSVerify": True}
         create(api, "/apis/apiregistration.k8s.io/v1/apiservices", f"v1.{group}", spec=spec)
-    eventually(lambda: collector.Collector(api).collect("default").gaps, "the API is known")
-    found = collector.Collector(api).collect("default")
+    eventually(lambda: object_collector.Collector(api).collect("default").gaps, "the API is known")
+    found = object_collector.Collector(api).collect("default")
     assert found.gaps == ("the objects of silent.example.org/v1 are missing: that API does not answer",)
     assert "Namespace default" in titles(found)
 

@@ -15,6 +15,7 @@ from subprocess import PIPE, STDOUT
 
 import pytest
 
+from nodebake.agent.backup_store import added_images, repository
 from nodebake.agent.content import images
 from nodebake.agent.content.client import Client
 from nodebake.agent.content.index import FINISHED, OFFERED, STARTED, parse_entries
@@ -23,7 +24,6 @@ from nodebake.agent.host import generations
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.restore import bundles
-from nodebake.agent.volumes import added_images, repository
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError

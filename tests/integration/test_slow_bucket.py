@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.agent.backup import copy_from_node, restic_gateway
+from nodebake.agent.backup_store.repository import RepositoryError
 from nodebake.agent.etcd import backup_target
 from nodebake.agent.host.system import System
-from nodebake.agent.volumes import gateway, transfer
-from nodebake.agent.volumes.repository import RepositoryError
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol.errors import AgentError
 from tests.lab.outside import Host
@@ -121,7 +121,7 @@ def test_a_retry_continues_where_the_last_attempt_has_stopped(volume: Volume) ->
         stop.set()
 
     threading.Thread(target=interrupt, daemon=True).start()
-    [result] = transfer.take(NO_API, [volume.order()], 5, stop)
+    [result] = copy_from_node.take(NO_API, [volume.order()], 5, stop)
     assert isinstance(result, AgentError) and not stored(volume, "locks")
     volume.repository.run("repair", "index")
     volume.take()
@@ -131,7 +131,7 @@ def test_a_retry_continues_where_the_last_attempt_has_stopped(volume: Volume) ->
 def test_a_bucket_that_stays_down_or_full_is_named_as_the_cause(
     site: Site, volume: Volume, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gateway, "OUTAGE_S", 1)
+    monkeypatch.setattr(restic_gateway, "OUTAGE_S", 1)
     (volume.path / "data").write_text("saved")
     for change, broken in ((site.server.set_reachable, False), (site.server.set_full, True)):
         change(broken)

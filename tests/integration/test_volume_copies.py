@@ -22,6 +22,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.backup import choice, copy_from_node, save
+from nodebake.agent.backup.moment import Outcome
+from nodebake.agent.backup_store import catalog, lease, objects, repository, session
+from nodebake.agent.backup_store.target_status import TargetStatus
 from nodebake.agent.cli import copies as commands
 from nodebake.agent.cli import start_over
 from nodebake.agent.etcd import backup_target, backups, database, uploads
@@ -29,12 +33,11 @@ from nodebake.agent.host import generations
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE
+from nodebake.agent.kube.resources import VOLUMES
 from nodebake.agent.metrics import copies as metrics
 from nodebake.agent.metrics.gauges import exposition
 from nodebake.agent.restore import after_restore, bundles
 from nodebake.agent.status import copies as status
-from nodebake.agent.volumes import catalog, choice, objects, repository, save, session, survey, transfer, turn
-from nodebake.agent.volumes.moment import Outcome
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import claims, paths
 from nodebake.protocol.errors import AgentError, UsageError
@@ -60,7 +63,7 @@ def choose(site: Site, copy_id: str = "", system: System | None = None) -> str:
     """Return the ID of the copy that a restore of shop/files takes."""
     with ExitStack() as stack:
         return choice.at_target(
-            system or site.system, survey.Record.read(site.plane.admin), "shop/files", copy_id, stack
+            system or site.system, TargetStatus.read(site.plane.admin), "shop/files", copy_id, stack
         ).id
 
 
@@ -250,7 +253,7 @@ def test_an_inconsistent_copy_is_a_problem_and_is_never_chosen_unasked(disk_site
         while not has_ended.wait(0.001):
             (directory / "data").write_bytes(os.urandom(100))
 
-    prelude = "from nodebake.agent.volumes import headroom; headroom.is_short = lambda *_: True"
+    prelude = "from nodebake.agent.volume_service import headroom; headroom.is_short = lambda *_: True"
     volume_nodes.install(site.monkeypatch, site.system.root, site.programs, prelude=prelude)
     with ThreadPoolExecutor() as pool:
         pool.submit(write)
@@ -297,10 +300,10 @@ def test_a_node_gains_nothing_by_forging_the_first_snapshot(disk_site: Site) -> 
 
 @long
 def test_a_process_that_has_lost_its_turn_changes_nothing(disk_site: Site, monkeypatch) -> None:
-    monkeypatch.setattr(turn, "_TAKEOVER_S", 2)
-    monkeypatch.setattr(turn, "_RENEWAL_S", 600)  # as if the API server were out of reach
+    monkeypatch.setattr(lease, "_TAKEOVER_S", 2)
+    monkeypatch.setattr(lease, "_RENEWAL_S", 600)  # as if the API server were out of reach
     with session.writing(disk_site.system) as first, session.writing(disk_site.system) as second:
-        with pytest.raises(turn.TakenError, match="taken over"):
+        with pytest.raises(lease.TakenError, match="taken over"):
             first.contents.change(lambda index: index)
         second.contents.change(lambda index: index)
 
@@ -313,8 +316,8 @@ def test_a_deleted_claim_that_nothing_can_open_does_not_keep_others_from_expirin
     deleted = site.save("shop/deleted")
     for _ in range(9):
         site.save("shop/files")
-    site.plane.admin.call("PATCH", f"{survey.VOLUMES}/shop.deleted", {"metadata": {"finalizers": None}}, kind=MERGE)
-    site.plane.admin.call("DELETE", f"{survey.VOLUMES}/shop.deleted")
+    site.plane.admin.call("PATCH", f"{VOLUMES}/shop.deleted", {"metadata": {"finalizers": None}}, kind=MERGE)
+    site.plane.admin.call("DELETE", f"{VOLUMES}/shop.deleted")
     site.overwrite(f"{deleted.repository.name}/config")
     site.let_pass(49)
     assert site.scheduled_run() == {"shop/files": ""}
@@ -387,8 +390,8 @@ def test_a_missing_or_full_target_loses_nothing(site: Site) -> None:
 
 @long
 def test_a_killed_backup_leaves_no_copy_and_blocks_nothing(site: Site, monkeypatch, caplog) -> None:
-    monkeypatch.setattr(turn, "_RENEWAL_S", 0.5)
-    monkeypatch.setattr(turn, "_TAKEOVER_S", 5)
+    monkeypatch.setattr(lease, "_RENEWAL_S", 0.5)
+    monkeypatch.setattr(lease, "_TAKEOVER_S", 5)
     script = "tar -C {0} -c data | head -c 3000000; test -e {0}/sent || {{ touch {0}/sent; exec sleep 60; }}"
     directory = site.claim("shop/slow", f"sh -c '{script}'")
     (directory / "data").write_bytes(os.urandom(2 << 20))
@@ -402,10 +405,10 @@ def test_a_killed_backup_leaves_no_copy_and_blocks_nothing(site: Site, monkeypat
     try:
         eventually((directory / "sent").exists, "restic reads the archive")
         time.sleep(6)  # longer than a turn lasts without renewals
-        with pytest.raises(turn.TakenError):
+        with pytest.raises(lease.TakenError):
             site.scheduled_run()
         with monkeypatch.context() as patch:
-            patch.setattr(turn, "_PATIENCE_S", 0)
+            patch.setattr(lease, "_PATIENCE_S", 0)
             assert "control-1 is still working there" in site.fail("shop/slow")
         os.killpg(process.pid, signal.SIGKILL)
         process.join()
@@ -423,8 +426,8 @@ def test_a_killed_backup_leaves_no_copy_and_blocks_nothing(site: Site, monkeypat
 def test_a_slow_namespace_stops_neither_other_namespaces_nor_a_command(disk_site: Site, monkeypatch) -> None:
     site = disk_site
     monkeypatch.setattr(save, "_LONG_S", 2)
-    monkeypatch.setattr(save, "_SURVEY_S", 1)
-    monkeypatch.setattr(turn, "_RENEWAL_S", 0.5)
+    monkeypatch.setattr(save, "_RESCHEDULE_S", 1)
+    monkeypatch.setattr(lease, "_RENEWAL_S", 0.5)
     for namespace in ("evil", "evil-too"):
         site.claim(f"{namespace}/silent", "sleep 600")
     site.claim("shop/files")
@@ -434,7 +437,7 @@ def test_a_slow_namespace_stops_neither_other_namespaces_nor_a_command(disk_site
         site.claim("blog/files")
         eventually(lambda: len(site.copies()) == 2, "a namespace that has become due has its copy", 120)
         site.save("shop/files")
-        with pytest.raises(turn.TakenError, match="has given way"):
+        with pytest.raises(lease.TakenError, match="has given way"):
             scheduled.result()
     assert "has failed" not in site.warnings()
 
@@ -601,7 +604,7 @@ def test_a_restored_claim_stays_due_until_it_has_a_new_copy(disk_site: Site, mon
     disk_site.claim("shop/files")
     disk_site.save("shop/files")
     with monkeypatch.context() as patch, pytest.raises(SystemExit):
-        patch.setattr(transfer, "take", Mock(side_effect=SystemExit))
+        patch.setattr(copy_from_node, "take", Mock(side_effect=SystemExit))
         after_restore.after_restore(disk_site.system, ["shop/files"])
     assert disk_site.scheduled_run() == {"shop/files": ""}
 
@@ -621,7 +624,7 @@ def test_a_new_start_leaves_what_the_restore_of_a_site_needs(disk_site: Site, mo
     monkeypatch.setattr(bundles, "local_client", lambda seconds: Mock(send=Mock(return_value=b"{}")))
     start_over.start_over(yes=True)
     assert bundles.read_index(disk_site.system).installation == "uid"
-    assert disk_site.copies() == [] and survey.Record.read(disk_site.plane.admin).targets == {}
+    assert disk_site.copies() == [] and TargetStatus.read(disk_site.plane.admin).targets == {}
     assert disk_site.scheduled_run() == {"shop/files": ""} and disk_site.warnings() == ""
 
 

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.agent.backup import node
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
-from nodebake.agent.volumes import calls, node, set_aside
+from nodebake.agent.volumes import calls, set_aside
 from nodebake.agent.volumes.directory import Directory, LocalVolume
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError

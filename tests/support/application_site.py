@@ -21,8 +21,9 @@ from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, Api, ApiError, get_object
 from nodebake.agent.kube.client_certificates import Identity, issue
-from nodebake.agent.volumes import listing, set_aside
-from nodebake.agent.volumes.survey import VOLUMES
+from nodebake.agent.kube.resources import VOLUMES
+from nodebake.agent.volume_service.set_aside_publisher import Publisher
+from nodebake.agent.volumes import set_aside
 from nodebake.builder.addons.storage import objects
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
@@ -146,7 +147,7 @@ class Site:
         if volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete":
             directory = str(self.system.path(volume["spec"]["local"]["path"]))
             subprocess.run(["sh", "-c", objects._TEARDOWN], env={**os.environ, "VOL_DIR": directory}, check=True)
-            listing.Publisher(self.system, NODE).reconcile()
+            Publisher(self.system, NODE).reconcile()
             with suppress(ApiError):
                 api.call("DELETE", f"{VOLUMES}/{volume['metadata']['name']}")
 

@@ -9,12 +9,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.volumes import moment
-from nodebake.agent.volumes.before_update import Found, Outcome, Trace
-from nodebake.agent.volumes.recall import Kept
-from nodebake.agent.volumes.repository import Copy
+from nodebake.agent.backup import moment
+from nodebake.agent.backup.before_update import Found, Outcome, Trace
+from nodebake.agent.backup.set_aside_data import Kept
+from nodebake.agent.backup_store.bound_claims import Claim
+from nodebake.agent.backup_store.repository import Copy
 from nodebake.agent.volumes.set_aside import Entry
-from nodebake.agent.volumes.survey import Claim
 from nodebake.protocol import paths
 from nodebake.protocol.claims import Coverage, Kind, Method
 from nodebake.protocol.errors import AgentError
@@ -35,7 +35,7 @@ def claim(name: str, method: Method = Method.COMMAND, reason: str = "", *, is_lo
 
 
 class ClaimData:
-    """Replaces the package volumes. The site has the claims shop/db-0 and blog/files, and updates change `shop`.
+    """Replaces the package backup. The site has the claims shop/db-0 and blog/files, and updates change `shop`.
 
     Attributes:
         clone_problem: Why clones fail, or "".
@@ -61,16 +61,16 @@ class ClaimData:
         site.claims += [claim("shop/db-0"), claim("blog/files", Method.FILES)]
         site.objects.namespaces = {"shop"}
         replacements = {
-            "before_update.take": self._take,
-            "before_update.find": self._find,
-            "catalog.opened": self._open_catalog,
-            "downtime.begin": lambda api, names, hold: site.held.update(dict.fromkeys(names, hold)),
-            "downtime.describe": lambda api, names: [f"stops and starts again: {name}" for name in names],
-            "restore.inspect": self._inspect,
-            "restore.replace": self._replace,
+            "backup.before_update.take": self._take,
+            "backup.before_update.find": self._find,
+            "backup_store.catalog.opened": self._open_catalog,
+            "backup.downtime.begin": lambda api, names, hold: site.held.update(dict.fromkeys(names, hold)),
+            "backup.downtime.describe": lambda api, names: [f"stops and starts again: {name}" for name in names],
+            "backup.restore.inspect": self._inspect,
+            "backup.restore.replace": self._replace,
         }
         for name, replacement in replacements.items():
-            patch.setattr(f"nodebake.agent.volumes.{name}", replacement)
+            patch.setattr(f"nodebake.agent.{name}", replacement)
         patch.setattr("nodebake.agent.etcd.backup_target.mount_point", lambda _: "")
         patch.setattr("sys.stdin", io.StringIO())
 

@@ -13,16 +13,18 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.agent.backup import save
+from nodebake.agent.backup.moment import Outcome
+from nodebake.agent.backup_store import catalog, repository, session, target_status
+from nodebake.agent.backup_store.index import Contents, Index
+from nodebake.agent.backup_store.repository import Copy
 from nodebake.agent.etcd import backup_target
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, Api
 from nodebake.agent.kube.client_certificates import Identity
+from nodebake.agent.kube.resources import VOLUMES
 from nodebake.agent.status import copies as status
-from nodebake.agent.volumes import catalog, repository, save, session, survey
-from nodebake.agent.volumes.index import Contents, Index
-from nodebake.agent.volumes.moment import Outcome
-from nodebake.agent.volumes.repository import Copy
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import claims, paths
 from tests.support import backup_programs, s3, volume_nodes
@@ -59,8 +61,8 @@ def prepare(plane: Stand, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None
             path = f"/api/v1/{namespace}{kind}/{item['metadata']['name']}"
             plane.admin.call("PATCH", path, {"metadata": {"finalizers": None}}, kind=MERGE)
             plane.admin.call("DELETE", path, {"gracePeriodSeconds": 0})
-    if plane.found(survey.RECORD):
-        plane.control_plane.call("DELETE", survey.RECORD)
+    if plane.found(target_status.PATH):
+        plane.control_plane.call("DELETE", target_status.PATH)
 
 
 @dataclass
@@ -118,7 +120,7 @@ class Site:
         source = local if is_local else {"nfs": {"server": "192.0.2.1", "path": "/"}}
         shared = {"accessModes": ["ReadWriteOnce"]}
         spec = {**shared, **source, "capacity": {"storage": "1Gi"}}
-        api.call("POST", survey.VOLUMES, {"metadata": {"name": volume}, "spec": spec})
+        api.call("POST", VOLUMES, {"metadata": {"name": volume}, "spec": spec})
         collection = f"/api/v1/namespaces/{namespace}/persistentvolumeclaims"
         spec = {**shared, "volumeName": volume, "resources": {"requests": {"storage": "1Gi"}}}
         api.call("POST", collection, {"metadata": {"name": short_name}, "spec": spec})

@@ -8,7 +8,7 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
-from nodebake.agent.volumes import containers
+from nodebake.agent.volume_service import containers
 from tests.support.needs import require, unavailable
 
 

@@ -10,12 +10,12 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
+from nodebake.agent.backup.hold_owner import Hold
+from nodebake.agent.backup_store.bound_claims import Claim
 from nodebake.agent.content.index import Entry
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.update.command import control
 from nodebake.agent.update.command import main as command
-from nodebake.agent.volumes.hold_owner import Hold
-from nodebake.agent.volumes.survey import Claim
 from nodebake.builder.formats.archive import Blob
 from nodebake.protocol import paths, update_round
 from nodebake.protocol.descent import Head
@@ -138,8 +138,8 @@ class Site:
             "update.command.volume_plan.Checkpoint": self._checkpoint,
             "update.coordinator.main.verify_manifest": lambda system, blob: update_round.parse(blob),
             "update.progress.follow": lambda system, rollout: rollout.is_running,
-            "volumes.downtime.unfinished": lambda api: self.held,
-            "volumes.namespace_restores.read": lambda api: {},
+            "backup.downtime.unfinished": lambda api: self.held,
+            "backup.namespace_restores.read": lambda api: {},
         }
         for name, replacement in replacements.items():
             self._patch.setattr(f"nodebake.agent.{name}", replacement)

@@ -15,6 +15,9 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
 
+from nodebake.agent.backup import namespace_restores
+from nodebake.agent.backup_store import bound_claims, index, series
+from nodebake.agent.backup_store.target_status import TargetStatus
 from nodebake.agent.content import index as content_index
 from nodebake.agent.content.node_users import NodeUsers
 from nodebake.agent.controller import inventory, inventory_configmap, object_record
@@ -26,6 +29,7 @@ from nodebake.agent.host import data_disks, generations, identity
 from nodebake.agent.host.system import System
 from nodebake.agent.install import accounts, changes, cluster_record, entry, machine_settings, removed_logins, rollback
 from nodebake.agent.kube.client import ApiError
+from nodebake.agent.kube.resources import VOLUMES
 from nodebake.agent.restore import interim
 from nodebake.agent.restore.bundles import Index
 from nodebake.agent.restore.progress import Progress
@@ -33,7 +37,8 @@ from nodebake.agent.status import cluster_objects, target
 from nodebake.agent.update.command import earlier_data, node_files
 from nodebake.agent.update.coordinator import held_claims
 from nodebake.agent.update.machine import activation
-from nodebake.agent.volumes import expiry, index, listing, namespace_restores, series, survey, swap, verified
+from nodebake.agent.volume_service import set_aside_expiry
+from nodebake.agent.volumes import set_aside_list, swap, verified_copies
 from nodebake.agent.volumes.directory import Directory
 from nodebake.protocol import image_catalog, paths, rotation, update_round, versions
 from nodebake.protocol.choices import Choices
@@ -48,7 +53,7 @@ from nodebake.protocol.target import Build
 
 BUILD = Build(Generation(1, "a" * 12))
 BACKUP = "/backup"
-VOLUME = f"{survey.VOLUMES}/volume"
+VOLUME = f"{VOLUMES}/volume"
 CLAIM = {"metadata": {"uid": "claim"}}
 BOUND = {"spec": {"claimRef": {"namespace": "a", "name": "b", "uid": "claim"}}, "status": {"phase": "Bound"}}
 BOUND_AT = 1
@@ -190,8 +195,8 @@ def _cluster(system: System, api: Api) -> dict[str, Any]:
         "undo: build": node_files.saved_objects(checkpoint).objects,
         "undo: copies": [record.id for record in earlier_data.read(checkpoint).values() if record.id],
         "undo: release": [release.saved, release.outcome, release._saved_objects],
-        "repository": survey.Record.read(api),
-        "result of a copy": survey.Claim("a/b", CLAIM, api.call("GET", VOLUME), [], Mock()).result,
+        "repository": TargetStatus.read(api),
+        "result of a copy": bound_claims.Claim("a/b", CLAIM, api.call("GET", VOLUME), [], Mock()).result,
     }
 
 
@@ -205,9 +210,9 @@ def _volumes(system: System, api: Api) -> dict[str, Any]:
         "held by a rollback": held_claims.held(Mock(items=lambda _: [volume])),
         "held data": swap.whole_label(directory, BOUND_AT),
         "series": series.continued_by(volume),
-        "set-aside data": listing.of_node(node),
-        "ages of set-aside data": expiry._read(system),
-        "verified copies": verified.of_node(node),
+        "set-aside data": set_aside_list.of_node(node),
+        "ages of set-aside data": set_aside_expiry._read(system),
+        "verified copies": verified_copies.of_node(node),
         "earlier installation": Findings.of(node),
         "volumes of the empty cluster": interim.pending(system),
         "undo: earlier data": earlier_data.read(Checkpoint(api, BUILD)),

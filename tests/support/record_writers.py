@@ -10,6 +10,9 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
 
+from nodebake.agent.backup import hold_owner, namespace_restores
+from nodebake.agent.backup_store import bound_claims, index, proofs, sealed, series, target_status
+from nodebake.agent.backup_store.target_status import TargetStatus
 from nodebake.agent.content import index as content_index
 from nodebake.agent.controller import inventory, inventory_configmap, object_record
 from nodebake.agent.controller.apply_report import ApplyReport
@@ -30,18 +33,8 @@ from nodebake.agent.status.cluster_objects import Release
 from nodebake.agent.update.command import data_rollback, node_files
 from nodebake.agent.update.command.earlier_data import EarlierData
 from nodebake.agent.update.machine import activation
-from nodebake.agent.volumes import (
-    expiry,
-    hold_owner,
-    index,
-    listing,
-    namespace_restores,
-    proofs,
-    sealed,
-    series,
-    survey,
-    swap,
-)
+from nodebake.agent.volume_service import set_aside_expiry
+from nodebake.agent.volumes import set_aside_list, swap
 from nodebake.agent.volumes.directory import Directory
 from nodebake.agent.volumes.set_aside import Entry
 from nodebake.builder.model.files import File
@@ -182,9 +175,9 @@ class Writer:
         stored = inventory_configmap.InventoryRecord(listed, True, self._new(dict[str, str]), "1", deployed, self._seed)
         inventory_configmap.put(api, stored)
         self.written["inventory record"] = stored
-        survey.note(api, **asdict(self._new(survey.Record, "repository")))
+        target_status.update(api, **asdict(self._new(TargetStatus, "repository")))
         claim = Mock(manifest=CLAIM, volume={"metadata": {"name": Path(VOLUME).name}})
-        survey.record(api, claim, self._new(survey.Result, "result of a copy"))
+        bound_claims.record_result(api, claim, self._new(bound_claims.Result, "result of a copy"))
 
     def _undo_records(self) -> None:
         checkpoint = Checkpoint(self._api, BUILD)
@@ -216,11 +209,11 @@ class Writer:
 
     def _nodes(self) -> None:
         entry = self._new(Entry, name="deleted-20270101T000000Z-0123abcd")
-        published = self._new(listing.Listing, "set-aside data", entries=[entry])
-        annotations = {listing.ANNOTATION: json.dumps(asdict(published))}
+        published = self._new(set_aside_list.Listing, "set-aside data", entries=[entry])
+        annotations = {set_aside_list.ANNOTATION: json.dumps(asdict(published))}
         self._api.call("PATCH", NODE, {"metadata": {"annotations": annotations}})
         self._api.call("PATCH", NODE, self._new(Findings, "earlier installation").patch())
         confirmed = self.written["verified copies"] = {"claim": self._new(proofs.Proof)}
         proofs._write(self._api, {"metadata": {"name": Path(NODE).name}}, confirmed)
-        accounts = self._new(dict[str, expiry._Account], "ages of set-aside data")
-        self._write(expiry.AGES, {key: asdict(account) for key, account in accounts.items()})
+        accounts = self._new(dict[str, set_aside_expiry._Account], "ages of set-aside data")
+        self._write(set_aside_expiry.AGES, {key: asdict(account) for key, account in accounts.items()})

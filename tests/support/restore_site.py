@@ -7,6 +7,11 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from unittest.mock import MagicMock, Mock
 
+from nodebake.agent.backup_store import target_status
+from nodebake.agent.backup_store.catalog import Catalog
+from nodebake.agent.backup_store.index import Index, Moment
+from nodebake.agent.backup_store.objects import Objects
+from nodebake.agent.backup_store.repository import Copy, Repository
 from nodebake.agent.cli import restore_claim
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
@@ -15,12 +20,8 @@ from nodebake.agent.restore.application import main, plan
 from nodebake.agent.restore.progress import Progress
 from nodebake.agent.update.command import data_rollback
 from nodebake.agent.update.command.earlier_data import EarlierData
-from nodebake.agent.volumes import calls, survey
-from nodebake.agent.volumes.catalog import Catalog
-from nodebake.agent.volumes.index import Index, Moment
-from nodebake.agent.volumes.listing import Listing
-from nodebake.agent.volumes.objects import Objects
-from nodebake.agent.volumes.repository import Copy, Repository
+from nodebake.agent.volumes import calls
+from nodebake.agent.volumes.set_aside_list import Listing
 from nodebake.protocol import paths
 from nodebake.protocol.claims import Kind
 from nodebake.protocol.errors import AgentError
@@ -78,7 +79,9 @@ class Site:
         ]
 
     def use_other_disk(self, time):
-        self.api.objects[survey.RECORD] = {"data": {"targets": json.dumps({"other": time.timestamp(), "attached": 0})}}
+        self.api.objects[target_status.PATH] = {
+            "data": {"targets": json.dumps({"other": time.timestamp(), "attached": 0})}
+        }
 
     def restore(self, kind):
         """Run a restore with --yes. Raise AgentError unless all its claims are back."""
@@ -177,11 +180,11 @@ class Site:
             "nodebake.agent.restore.application.work.Work.finish": Mock(),
             "nodebake.agent.restore.application.writer.put": Mock(),
             "nodebake.agent.update.command.data_rollback.Checkpoint": Mock(),
-            "nodebake.agent.volumes.catalog.listed_copies": lambda *_: self.found.copies,
-            "nodebake.agent.volumes.catalog.opened": lambda _: nullcontext(self.found),
-            "nodebake.agent.volumes.delivery.deliver": self._deliver,
-            "nodebake.agent.volumes.node.call": self._call_node,
-            "nodebake.agent.volumes.objects.load": lambda *_: saved,
+            "nodebake.agent.backup_store.catalog.listed_copies": lambda *_: self.found.copies,
+            "nodebake.agent.backup_store.catalog.opened": lambda _: nullcontext(self.found),
+            "nodebake.agent.backup.copy_to_node.deliver": self._deliver,
+            "nodebake.agent.backup.node.call": self._call_node,
+            "nodebake.agent.backup_store.objects.load": lambda *_: saved,
         }
         for name, replacement in replacements.items():
             self._monkeypatch.setattr(name, replacement)

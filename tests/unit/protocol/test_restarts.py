@@ -289,7 +289,7 @@ STATELESS = (
     "install.",
     "host.identity",
     "kube.as_node",
-    "volumes.headroom",
+    "volume_service.headroom",
     "volumes.set_aside",
     "update.machine.early_keys",
     "update.machine.offers",

@@ -16,7 +16,7 @@ from nodebake.protocol.tables import WIDTH, table
 from ..host.log import abbreviate, printable
 from ..status import terminal
 from ..status.overview import Application, Kind, Overview, Problem, Release
-from ..volumes import listing
+from ..volumes import set_aside_list
 from .machine_rows import MachineRow
 
 _MAX_APPLICATIONS = 10  # with more, only those that have a problem get a row
@@ -30,7 +30,7 @@ def text(rows: Sequence[MachineRow], overview: Overview, *, colour: bool = False
     now = datetime.now(UTC)
     paragraphs = [_machines(rows), _applications(overview, now)]
     if amounts := [(row.name, row.set_aside.describe()) for row in rows if row.set_aside.count]:
-        paragraphs.append(f"set aside\n{table(amounts, indent=2)}\n{listing.advice('MACHINE')}")
+        paragraphs.append(f"set aside\n{table(amounts, indent=2)}\n{set_aside_list.advice('MACHINE')}")
     if overview.notes:
         paragraphs.append(f"notes\n{table([[note] for note in overview.notes], indent=2)}")
     if overview.problems:

@@ -11,15 +11,15 @@ from nodebake.protocol.errors import AgentError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.tables import table
 
+from ..backup_store import catalog, target_status
+from ..backup_store.index import Contents
+from ..backup_store.repository import REMEDY
 from ..etcd import backup_target, uploads
 from ..host import generations, identity
 from ..host.log import printable
 from ..host.system import System
 from ..kube.client import ApiError
 from ..restore import bundles
-from ..volumes import catalog
-from ..volumes.index import Contents
-from ..volumes.repository import REMEDY
 from .requirements import local_content_service, require_root
 from .upload import note_etcd_backup
 
@@ -29,13 +29,14 @@ log = logging.getLogger(__name__)
 def save_claims(names: Sequence[str], *, due: bool) -> ExitCode:
     """Copy the named claims, or all claims, namespaces and added images, and print each outcome."""
     system = _control_plane()
+    from ..backup import save
+    from ..backup_store import bound_claims, lease
     from ..kube import masters  # these modules need `cryptography`, which only control planes have
-    from ..volumes import save, survey, turn
 
     if due:
         return _save_due(system)
-    with masters.connect(system, turn.USER) as api:
-        claims = {claim.name: claim for claim in survey.read(api, True)}
+    with masters.connect(system, lease.USER) as api:
+        claims = {claim.name: claim for claim in bound_claims.read(api, True)}
     for name in names:
         if name not in claims:
             remedy = "Name a bound claim from `kubectl get pvc --all-namespaces` as NAMESPACE/CLAIM"
@@ -60,7 +61,8 @@ def save_claims(names: Sequence[str], *, due: bool) -> ExitCode:
 
 def _save_due(system: System) -> ExitCode:
     """Fail only if the API server has not recorded the problem for status. systemd then tries again soon."""
-    from ..volumes import save, turn
+    from ..backup import save
+    from ..backup_store import lease
 
     plan = generations.completed_plan(system)
     try:
@@ -71,7 +73,7 @@ def _save_due(system: System) -> ExitCode:
         _save_images(system, is_scheduled=True)
     except ApiError:
         raise
-    except turn.TakenError as error:
+    except lease.TakenError as error:
         log.info("%s", error.problem)
     except AgentError as error:
         log.warning("%s", error)
@@ -80,7 +82,7 @@ def _save_due(system: System) -> ExitCode:
 
 def _save_images(system: System, *, is_scheduled: bool = False) -> None:
     """Copy the images from `nodebake images add`, if the cluster has ever had one. Status shows a failure."""
-    from ..volumes import added_images, repair, session, survey
+    from ..backup_store import added_images, repair, session
 
     content = local_content_service()
     if added_images.exist(content):
@@ -90,7 +92,7 @@ def _save_images(system: System, *, is_scheduled: bool = False) -> None:
                 repair.prepare(opened.contents, destination, is_unfinished=False)
                 added_images.save(content, destination)
             except AgentError as error:
-                survey.note(opened.api, problem=f"cannot copy the added container images: {error}")
+                target_status.update(opened.api, problem=f"cannot copy the added container images: {error}")
                 raise
 
 
@@ -123,7 +125,7 @@ def list_backups() -> None:
 def check() -> None:
     """Read all copies, repair what is damaged, and apply the retention."""
     system = _control_plane()
-    from ..volumes import save
+    from ..backup import save
 
     if problems := save.check(system):
         raise AgentError("\n  ".join(["the check has found problems:", *problems]))

@@ -11,9 +11,10 @@ from ..host.identity import identity
 from ..host.log import printable
 from ..host.question import confirm
 from ..host.system import System
-from ..volumes import expiry, set_aside
-from ..volumes.listing import describe_size
+from ..volume_service import set_aside_expiry
+from ..volumes import set_aside
 from ..volumes.set_aside import Entry
+from ..volumes.set_aside_list import describe_size
 from .requirements import require_root
 
 _ELSEWHERE = "`kubectl nodebake status --cluster` names the machines that have set-aside data"
@@ -24,7 +25,7 @@ def free(names: Sequence[str], *, dry_run: bool, yes: bool) -> None:
     require_root()
     system = System()
     node = identity(system).node
-    entries = expiry.entries(system)
+    entries = set_aside_expiry.entries(system)
     for name in names:
         if not any(name in _names_of(entry) for entry in entries):
             remedy = f"Run the command without a name to see the list. {_ELSEWHERE}"

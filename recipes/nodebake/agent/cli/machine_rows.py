@@ -27,8 +27,8 @@ from ..kube.client import ApiError
 from ..kube.resources import NODES
 from ..status.overview import Kind, Problem
 from ..update.command import machine_list
-from ..volumes import listing
-from ..volumes.listing import Listing
+from ..volumes import set_aside_list
+from ..volumes.set_aside_list import Listing
 from .requirements import local_content_service
 
 log = logging.getLogger(__name__)
@@ -134,7 +134,7 @@ def _row(name: str, role: str | None, problem: str | None, nodes: Mapping[str, J
         states = _node_states(nodes[name])
         kubelet = nodes[name]["status"]["nodeInfo"]["kubeletVersion"]
         try:
-            set_aside = listing.of_node(nodes[name])
+            set_aside = set_aside_list.of_node(nodes[name])
         except UnreadableRecord as error:
             log.warning("%s: %s", name, error)
     elif role in _KUBELET_ROLES:

@@ -30,9 +30,9 @@ def start_over(*, keep_backups: bool = False, yes: bool) -> None:
     system = System()
     if identity.identity(system).role != "control-plane":
         raise UsageError("this machine is not a control plane", "Run this command on a control plane")
+    from ..backup_store import session
     from ..controller import first_start, inventory_configmap  # only control planes have `cryptography`
     from ..kube import masters
-    from ..volumes import session
 
     with masters.connect(system, _USER) as api:
         record = inventory_configmap.get(api)

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.exit_codes import ExitCode
 
+from ..backup_store import target_status
 from ..etcd import uploads
 from ..host import identity
 from ..host.system import System
@@ -36,19 +37,20 @@ def upload_backups(*, due: bool) -> ExitCode:
 
 def note_etcd_backup(system: System) -> None:
     """Record the time of the target's newest backup of etcd, so that status on every control plane knows it."""
+    from ..backup_store import lease
     from ..kube import masters  # these modules need `cryptography`, which only control planes have
-    from ..volumes import survey, turn
 
     listed = uploads.listed(system)
-    with masters.connect(system, turn.USER) as api:
-        survey.note(api, etcd_backup=listed[-1].backup.time.timestamp() if listed else 0)
+    with masters.connect(system, lease.USER) as api:
+        target_status.update(api, etcd_backup=listed[-1].backup.time.timestamp() if listed else 0)
 
 
 def _report_claims(system: System) -> None:
     """Print the state of the claims' copies. Raise AgentError if a fault is known."""
+    from ..backup import object_collector
+    from ..backup_store import lease, session
     from ..kube import masters
     from ..status import copies, last_backups
-    from ..volumes import collector, session, turn
 
     facts = copies.read(system)
     if facts and facts[0].problem:  # the operator may have repaired the target since the last run
@@ -63,8 +65,8 @@ def _report_claims(system: System) -> None:
     if problems := [*copies.faults(system, record, claims), *copies.doubts(claims)]:
         summary = "cannot bring the backup target up to date: etcd is uploaded, but the volumes' backup has problems:"
         raise AgentError("\n  ".join([summary, *(problem.text for problem in problems)]))
-    with masters.connect(system, turn.USER) as api:
-        namespaces = collector.namespaces(api)
+    with masters.connect(system, lease.USER) as api:
+        namespaces = object_collector.namespaces(api)
     due = last_backups.of_applications(system, record, claims, namespaces, datetime.now(UTC))
     for problem in due:
         print(f"Still to do: {problem.text}")

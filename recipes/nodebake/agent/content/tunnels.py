@@ -1,4 +1,4 @@
-"""Connect a node to the gateway of its backup job or restore job (see volumes/entrance.py).
+"""Connect a node to the gateway of its backup job or restore job (see volumes/tunnel.py).
 
 The service only copies bytes. It has neither the backup key nor a credential of the backup target.
 """

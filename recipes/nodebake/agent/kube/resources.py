@@ -4,6 +4,7 @@ from __future__ import annotations
 
 NAMESPACE = "kube-system"
 NODES = "/api/v1/nodes"
+VOLUMES = "/api/v1/persistentvolumes"
 ROLE = "node-role.kubernetes.io/"
 
 CONFIG_MAPS = f"/api/v1/namespaces/{NAMESPACE}/configmaps"

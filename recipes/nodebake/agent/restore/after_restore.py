@@ -9,13 +9,14 @@ from collections.abc import Collection
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 
+from ..backup import claim_pods, save
+from ..backup_store import lease
 from ..etcd import backups, uploads
 from ..host import identity
 from ..host.log import abbreviate, printable
 from ..host.system import System
 from ..kube import masters
 from ..kube.as_node import is_ready
-from ..volumes import claim_pods, save, turn
 from . import bundles
 
 log = logging.getLogger(__name__)
@@ -67,7 +68,7 @@ def _wait_for_pods(system: System, names: Collection[str]) -> None:
     """Give the pods time to start, because a backup command needs its application."""
     deadline = time.monotonic() + _START_S
     reported: list[str] = []
-    with masters.connect(system, turn.USER) as api:
+    with masters.connect(system, lease.USER) as api:
         while time.monotonic() < deadline:
             starting = [pod["metadata"]["name"] for pod in claim_pods.find(api, names) if not is_ready(pod)]
             if not starting:

@@ -33,7 +33,7 @@ from ..etcd.backup_target import Target
 from ..host import generations
 from ..host.identity import identity
 from ..host.system import System
-from ..volumes import tree
+from ..volumes import tar_stream
 
 log = logging.getLogger(__name__)
 
@@ -119,7 +119,9 @@ def upload(target: Target, installation: str, workspace: Path) -> None:
     for name, size in wanted.items():
         if present.get(name) != size or name in damaged:
             file.unlink(missing_ok=True)
-            if (missing_bytes := size - tree.usable_bytes(workspace)) > 0:  # a model must not fill the disk of etcd
+            if (
+                missing_bytes := size - tar_stream.usable_bytes(workspace)
+            ) > 0:  # a model must not fill the disk of etcd
                 problem = f"{workspace.parent} needs {missing_bytes / 1e6 + 1:.0f} MB more free space"
                 raise AgentError(f"cannot upload the update bundles: {problem}")
             with file.open("wb") as part:

@@ -18,6 +18,7 @@ from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
 
+from ..backup import choice
 from ..etcd import backups, database, uploads
 from ..etcd import client as etcd
 from ..etcd.member import observe, peers
@@ -28,7 +29,6 @@ from ..host.identity import identity
 from ..host.system import System
 from ..install import cluster_record
 from ..update.machine import behind, early_keys, new_machine, offers
-from ..volumes import choice
 from .bundles import Index
 from .progress import Progress, wait
 
@@ -68,7 +68,7 @@ def is_restored(system: System, index: Index) -> bool:
 
 def clusters_to_end(system: System, available: Sequence[uploads.Copy]) -> set[str]:
     """Return the IDs of the etcd clusters on the machines. Refuse if one of them has written a backup at the target."""
-    members, _ = _survey(system)
+    members, _ = _member_states(system)
     found = {member.cluster for member in members if member.cluster}
     if cluster := running_cluster(system):
         found.add(cluster.id)
@@ -138,7 +138,7 @@ def restore_etcd(system: System, index: Index, progress: Progress, absent: Colle
             if is_restored(system, index):
                 return
             ended = clusters_to_end(system, uploads.listed(system))
-            ended.update(member.remembered for member in _survey(system)[0])
+            ended.update(member.remembered for member in _member_states(system)[0])
             try:
                 recover(identity(system).node, str(file), yes=True, ended=ended)
             except etcd.EtcdError as error:
@@ -169,7 +169,7 @@ def _verify(system: System, file: Path, index: Index) -> None:
 
 
 def _unready_members(system: System, index: Index, progress: Progress, absent: Collection[str]) -> str:
-    members, silence = _survey(system, absent)
+    members, silence = _member_states(system, absent)
     if silence:
         return f"for all control planes, which install their update first: {silence}. {_WITHOUT}"
     if late := [member.name for member in members if member.name not in absent and _is_behind(member, index)]:
@@ -184,7 +184,7 @@ def _is_behind(member: MemberState, index: Index) -> bool:
     return head is None or head.generation.number < index.generation
 
 
-def _survey(system: System, absent: Collection[str] = ()) -> tuple[Sequence[MemberState], str]:
+def _member_states(system: System, absent: Collection[str] = ()) -> tuple[Sequence[MemberState], str]:
     """Return the members that answer, and the description of the other members that are not declared absent."""
     if not system.exists(paths.ETCD_ROSTER):
         return [], ""

@@ -9,10 +9,10 @@ from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.target import ClusterTarget
 
+from ..backup_store.repository import Copy
 from ..etcd import uploads
 from ..etcd.retention import Backup
 from ..host.log import printable
-from ..volumes.repository import Copy
 from . import interim
 from .bundles import REMEDY, Index
 

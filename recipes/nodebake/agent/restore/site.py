@@ -23,6 +23,9 @@ from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.workloads import is_serving
 
+from ..backup import choice, node
+from ..backup_store import added_images, bound_claims, catalog
+from ..backup_store.repository import Repository
 from ..etcd import backup_target, backups, retention, uploads
 from ..host import generations, identity
 from ..host.log import abbreviate
@@ -33,9 +36,7 @@ from ..kube import masters
 from ..kube.client import Api
 from ..update.command import control
 from ..update.machine import behind
-from ..volumes import added_images, catalog, choice, node, survey
 from ..volumes.directory import LocalVolume
-from ..volumes.repository import Repository
 from . import bundles, control_planes, interim, nodes, plan, site_claims, typed_target
 from .after_restore import after_restore
 from .bundles import Index
@@ -198,7 +199,7 @@ def _restore_applications(
 
 def _restore_claims(api: Api, found: catalog.Catalog, progress: Progress, options: Options) -> list[Outcome]:
     """Print and return an outcome for each claim of the cluster, and for those that only the target knows."""
-    bound = {claim.name: claim for claim in survey.read(api, True)}
+    bound = {claim.name: claim for claim in bound_claims.read(api, True)}
     needed = [copy for copy in found.last_good_copies() if copy.name in bound and copy.name not in options.omitted]
     claims = SiteClaims(api, found, options.omitted, choice.are_trusted(needed), options.again)
     outcomes = []
@@ -240,7 +241,7 @@ def _wait_for_applications(system: System, names: Collection[str]) -> None:
 def _with_waiting_pods(system: System, names: Collection[str], absent: Collection[str] = ()) -> list[str]:
     """Return those of these claims that have a pod which is not ready, except the claims on the absent machines."""
     with masters.connect(system, "nodebake:restore") as api:
-        claims = [claim for claim in survey.read(api, True) if claim.name in names]
+        claims = [claim for claim in bound_claims.read(api, True) if claim.name in names]
     waiting = []
     for claim in claims:
         volume = LocalVolume.of(claim.volume)

@@ -15,6 +15,9 @@ from nodebake.protocol import paths, workloads
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
+from ..backup import downtime, namespace_restores, object_collector
+from ..backup_store import bound_claims
+from ..backup_store.target_status import TargetStatus
 from ..controller import inventory_configmap, object_record
 from ..controller.apply_report import describe_refusal
 from ..controller.charts import state as charts
@@ -22,7 +25,6 @@ from ..controller.inventory import title
 from ..host.log import abbreviate, printable
 from ..host.system import System
 from ..kube.client import Api
-from ..volumes import collector, downtime, namespace_restores, survey
 from . import copies, deleted_objects, deleted_workloads, last_backups, recreated_claims, running
 from .overview import Application, Kind, Overview, Problem, Release
 from .running import Running
@@ -47,7 +49,7 @@ class _Reader:
         self._namespaces: dict[str, Json] = {}
         self._running: Running | None = None
         self._releases: list[charts.State] = []
-        self._record = survey.Record()
+        self._target_status = TargetStatus()
 
     def read(self) -> Overview:
         with self._checking(Kind.RESTORE, "look for unfinished restores"):
@@ -106,7 +108,7 @@ class _Reader:
                 self._problems.append(Problem(Kind.RELEASE, [f"{release.namespace}/{release.name}"], release.problem))
 
     def _check_workloads(self) -> None:
-        self._namespaces = {item["metadata"]["name"]: item for item in collector.namespaces(self._api)}
+        self._namespaces = {item["metadata"]["name"]: item for item in object_collector.namespaces(self._api)}
         self._running = running.read(self._api, self._now.timestamp())
         self._problems += self._running.problems
         self._names |= self._running.namespaces
@@ -133,18 +135,18 @@ class _Reader:
 
     def _check_backups(self) -> None:
         pods = self._running.pods_with_claims if self._running else None
-        claims = survey.read(self._api, self._overview.has_target, pods)
+        claims = bound_claims.read(self._api, self._overview.has_target, pods)
         self._names |= {claim.namespace for claim in claims}
         self._problems += recreated_claims.problems(self._api, claims)
         if not self._overview.has_target:
-            self._problems += copies.faults(self._system, self._record, claims)
+            self._problems += copies.faults(self._system, self._target_status, claims)
             return
-        self._record = copies.read_record(self._api)
+        self._target_status = copies.read_status(self._api)
         namespaces = [self._namespaces[name] for name in sorted(self._names & self._namespaces.keys())]
-        self._problems += last_backups.of_applications(self._system, self._record, claims, namespaces, self._now)
-        self._problems += last_backups.of_etcd(self._system, self._record, self._now)
-        self._overview.notes += copies.notes(self._record)
-        self._overview.etcd_backup = last_backups.etcd_time(self._system, self._record)
+        self._problems += last_backups.of_applications(self._system, self._target_status, claims, namespaces, self._now)
+        self._problems += last_backups.of_etcd(self._system, self._target_status, self._now)
+        self._overview.notes += copies.notes(self._target_status)
+        self._overview.etcd_backup = last_backups.etcd_time(self._system, self._target_status)
 
     def _applications(self) -> Iterator[Application]:
         affected = {name.partition("/")[0] for problem in self._problems for name in problem.names}
@@ -160,6 +162,6 @@ class _Reader:
                 ok=self._is_complete and name not in affected,
                 ready_pods=sum(count.ready for count in counts[name]),
                 wanted_pods=sum(count.wanted for count in counts[name]),
-                last_good_copy=last_backups.time_of(self._record.moments.get(name, 0)),
+                last_good_copy=last_backups.time_of(self._target_status.moments.get(name, 0)),
                 releases=releases[name],
             )

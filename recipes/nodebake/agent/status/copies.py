@@ -13,14 +13,15 @@ from nodebake.protocol import intervals, paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.typed_json import UnreadableRecord
 
+from ..backup_store import bound_claims
+from ..backup_store.bound_claims import Claim
+from ..backup_store.repository import REMEDY
+from ..backup_store.target_status import TargetStatus
 from ..etcd import backup_target
 from ..host.log import abbreviate
 from ..host.system import System
 from ..kube import masters
 from ..kube.client import Api
-from ..volumes import survey
-from ..volumes.repository import REMEDY
-from ..volumes.survey import Claim, Record
 from .overview import Kind, Problem
 
 log = logging.getLogger(__name__)
@@ -30,12 +31,12 @@ _CHECK = "To try again: sudo nodebake backup check"
 RETRY = "To try again, and to see each reason: sudo nodebake backup volumes"
 
 
-def read(system: System) -> tuple[Record, list[Claim]] | None:
+def read(system: System) -> tuple[TargetStatus, list[Claim]] | None:
     """Return the cluster's record and its claims, or None if they cannot be read."""
     has_target = bool(system.exists(paths.BACKUP_TARGET))
     try:
         with masters.connect(system, "nodebake:status") as api:
-            return read_record(api) if has_target else Record(), survey.read(api, has_target)
+            return read_status(api) if has_target else TargetStatus(), bound_claims.read(api, has_target)
     except (AgentError, OSError, ValueError) as error:
         log.debug("cannot read the claims: %s", error)
         return None
@@ -57,9 +58,9 @@ class State(NamedTuple):
 
 def state(system: System) -> State:
     """Return the state of the copies at the target that the last run has found."""
-    record, claims = read(system) or (Record(), [])
+    status, claims = read(system) or (TargetStatus(), [])
     covered = [claim for claim in claims if claim.is_covered]
-    warnings = [*notes(record), *(problem.text for problem in faults(system, record, claims))]
+    warnings = [*notes(status), *(problem.text for problem in faults(system, status, claims))]
     if not covered:
         return State("", warnings, [])
     copied = [claim for claim in covered if claim.result.copied]
@@ -71,10 +72,10 @@ def state(system: System) -> State:
     return State(line, warnings, [problem.text for problem in doubts(claims)])
 
 
-def faults(system: System, record: Record, claims: Sequence[Claim]) -> list[Problem]:
+def faults(system: System, status: TargetStatus, claims: Sequence[Claim]) -> list[Problem]:
     """Return what the runs have failed to save, or cannot save."""
     covered = [claim for claim in claims if claim.is_covered]
-    return [*_of_target(record), *_unprotected(claims), *_ignored_commands(claims), *_failures(system, covered)]
+    return [*_of_target(status), *_unprotected(claims), *_ignored_commands(claims), *_failures(system, covered)]
 
 
 def doubts(claims: Sequence[Claim]) -> list[Problem]:
@@ -87,11 +88,11 @@ def doubts(claims: Sequence[Claim]) -> list[Problem]:
     return [Problem(Kind.BACKUP, names, text)]
 
 
-def notes(record: Record) -> list[str]:
+def notes(status: TargetStatus) -> list[str]:
     """Return a line if the target was found empty recently. That is no fault after a change of the disk or bucket."""
-    if abs(time.time() - record.begun_again) >= _NEW_TARGET_S:
+    if abs(time.time() - status.begun_again) >= _NEW_TARGET_S:
         return []
-    when = datetime.fromtimestamp(record.begun_again, UTC)
+    when = datetime.fromtimestamp(status.begun_again, UTC)
     return [
         f"the backup target was empty on {when:%Y-%m-%d at %H:%M} UTC, so a new backup has begun there."
         " Unless it is a new disk or bucket, the earlier copies are lost"
@@ -103,24 +104,24 @@ def max_age(system: System, claim: Claim) -> timedelta:
     return intervals.max_age(timedelta(seconds=claim.result.interval_s) or backup_target.interval(system))
 
 
-def read_record(api: Api) -> Record:
-    """Return the cluster's record. An unreadable one has only a problem."""
+def read_status(api: Api) -> TargetStatus:
+    """Return the cluster's status. An unreadable one has only a problem."""
     try:
-        return Record.read(api)
+        return TargetStatus.read(api)
     except UnreadableRecord as error:  # no claim is copied until the record is repaired
-        return Record(problem=str(error))
+        return TargetStatus(problem=str(error))
 
 
-def _of_target(record: Record) -> Iterator[Problem]:
-    for text in filter(None, (record.problem, record.damage)):
+def _of_target(status: TargetStatus) -> Iterator[Problem]:
+    for text in filter(None, (status.problem, status.damage)):
         yield Problem(Kind.BACKUP, [], text)
-    if names := sorted(record.unsaved):
-        reason = f"{names[0]}: {record.unsaved[names[0]]}"
+    if names := sorted(status.unsaved):
+        reason = f"{names[0]}: {status.unsaved[names[0]]}"
         text = f"the objects of {abbreviate(names)} are not saved as they should be. {reason}. {RETRY}"
         yield Problem(Kind.BACKUP, names, text)
-    if names := sorted(record.untended):
-        reason = record.untended[names[0]]
-        yield Problem(Kind.BACKUP, [], f"the daily upkeep of the backup target has failed: {reason}. {_CHECK}")
+    if names := sorted(status.untended):
+        reason = status.untended[names[0]]
+        yield Problem(Kind.BACKUP, [], f"the daily maintenance of the backup target has failed: {reason}. {_CHECK}")
 
 
 def _unprotected(claims: Sequence[Claim]) -> Iterator[Problem]:

@@ -15,12 +15,12 @@ from nodebake.protocol import kubeyaml
 from nodebake.protocol.helm_records import REVISION_LABEL
 from nodebake.protocol.types import Json
 
+from ..backup import namespace_restores
 from ..controller.charts.stored_release import named_objects
 from ..controller.inventory import title
 from ..controller.inventory_configmap import unpack
 from ..controller.object_record import ObjectRecord
 from ..kube.client import METADATA, Api, get_object
-from ..volumes import namespace_restores
 from .overview import Kind, Problem
 from .running import KINDS
 

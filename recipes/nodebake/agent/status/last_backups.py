@@ -12,11 +12,12 @@ from datetime import UTC, datetime
 from nodebake.protocol import claims, intervals
 from nodebake.protocol.types import Json
 
+from ..backup_store.bound_claims import Claim
+from ..backup_store.target_status import TargetStatus
 from ..etcd import backup_target, backups, uploads
 from ..host.identity import identity
 from ..host.log import abbreviate
 from ..host.system import System
-from ..volumes.survey import Claim, Record
 from . import copies
 from .overview import Kind, Problem
 
@@ -25,23 +26,23 @@ _COPY_NOW = "The next run begins within five minutes. To copy now: sudo nodebake
 
 
 def time_of(seconds: float) -> datetime | None:
-    """Return a time of the record, or None for 0."""
+    """Return a time of the status, or None for 0."""
     return datetime.fromtimestamp(seconds, UTC) if seconds else None
 
 
-def etcd_time(system: System, record: Record) -> datetime | None:
-    """Return the time of the newest backup of etcd at the target. An upload may be newer than the record."""
-    return max(filter(None, (time_of(record.etcd_backup), uploads.newest_time(system))), default=None)
+def etcd_time(system: System, status: TargetStatus) -> datetime | None:
+    """Return the time of the newest backup of etcd at the target. An upload may be newer than the status."""
+    return max(filter(None, (time_of(status.etcd_backup), uploads.newest_time(system))), default=None)
 
 
-def of_etcd(system: System, record: Record, now: datetime) -> Iterator[Problem]:
+def of_etcd(system: System, status: TargetStatus, now: datetime) -> Iterator[Problem]:
     """Yield a problem if this machine's upload has failed, and if the target has no recent backup from any machine."""
     node = identity(system).node
-    has_other_writer = record.writer not in ("", node) and not record.problem
+    has_other_writer = status.writer not in ("", node) and not status.problem
     if not (has_other_writer and backup_target.mount_point(system)):  # a disk may be on one control plane only
         for warning in uploads.state(system, now)[1]:
             yield Problem(Kind.BACKUP, [], f"{node}: {warning}")
-    newest = etcd_time(system, record)
+    newest = etcd_time(system, status)
     if newest is None:
         yield Problem(Kind.BACKUP, [], f"the backup target has no backup of etcd. {_SAVE_ETCD}")
     elif abs(now - newest) > backups.max_age(system):
@@ -50,10 +51,10 @@ def of_etcd(system: System, record: Record, now: datetime) -> Iterator[Problem]:
 
 
 def of_applications(
-    system: System, record: Record, all_claims: Sequence[Claim], namespaces: Sequence[Json], now: datetime
+    system: System, status: TargetStatus, all_claims: Sequence[Claim], namespaces: Sequence[Json], now: datetime
 ) -> list[Problem]:
     """Return the problems of the claims and of these Namespaces. A known fault explains a missing or old copy."""
-    problems = [*copies.faults(system, record, all_claims), *copies.doubts(all_claims)]
+    problems = [*copies.faults(system, status, all_claims), *copies.doubts(all_claims)]
     explained = {name for problem in problems for name in problem.names}
     waiting = [claim.name for claim in all_claims if claim.is_covered and not claim.result.copied]
     waiting = [name for name in waiting if name not in explained]
@@ -67,7 +68,7 @@ def of_applications(
         interval = default
         with suppress(ValueError):  # the next run reports the mistake
             interval = claims.interval(namespace, default)
-        last = time_of(record.moments.get(name, 0))
+        last = time_of(status.moments.get(name, 0))
         if last is None:
             waiting.append(name)
         elif abs(now - last) > intervals.max_age(interval):

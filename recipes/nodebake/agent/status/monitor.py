@@ -5,7 +5,7 @@ from __future__ import annotations
 from nodebake.protocol import paths
 
 from ..host.system import System
-from ..volumes import expiry, watch
+from ..volume_service import set_aside_expiry, volume_watch
 from . import cluster_objects, health, rejected_token
 from .console import Console, announce
 
@@ -36,7 +36,7 @@ class HealthMonitor:
         """Check the health, and return the seconds until the next call."""
         is_installed = bool(self._system.exists(paths.INSTALLED))
         problems = health.find_problems(self._system) if is_installed else ["the installation has not finished"]
-        self.problems = problems + watch.problems(self._system) + expiry.problems(self._system)
+        self.problems = problems + volume_watch.problems(self._system) + set_aside_expiry.problems(self._system)
         if self._console and is_installed:
             self._console.show(self.problems, is_installed=True, waiting=cluster_objects.waiting(self._system))
         elif self._console:  # first boot's messages may be hours old when somebody looks at the console

@@ -6,11 +6,12 @@ from collections.abc import Iterator, Sequence
 
 from nodebake.protocol.claims import Method
 
+from ..backup_store import series
+from ..backup_store.bound_claims import Claim
 from ..kube.client import METADATA_LIST, Api
 from ..kube.resources import NODES
-from ..volumes import listing, series
+from ..volumes import set_aside_list
 from ..volumes.directory import EXISTING
-from ..volumes.survey import Claim
 from .overview import Kind, Problem
 
 
@@ -25,7 +26,7 @@ def problems(api: Api, claims: Sequence[Claim]) -> Iterator[Problem]:
         return
     places = {name: "the backup target" for name, claim in undecided.items() if claim.result.has_predecessor}
     for node in api.items(NODES, accept=METADATA_LIST):
-        for entry in listing.readable_entries(node):
+        for entry in set_aside_list.readable_entries(node):
             if entry.is_deleted and entry.claim in undecided and entry.uid != undecided[entry.claim].uid:
                 places[entry.claim] = node["metadata"]["name"]
     for name, place in sorted(places.items()):

@@ -15,7 +15,7 @@ from nodebake.protocol.tables import WIDTH, lay_out
 
 from ..host.identity import Machine
 from ..host.systemd import Unit
-from ..volumes import listing
+from ..volumes import set_aside_list
 from .certificates import Certificate, first_deadline
 from .cluster_objects import Release
 from .collect import Status
@@ -86,7 +86,7 @@ def lines(status: Status, *, colour: bool, summarize: bool = False, now: datetim
     if status.volumes:
         page.add_list("volume copies", [status.volumes])
     if status.set_aside.count:
-        page.add_list("set aside", [f"{status.set_aside.describe()}. {listing.advice(status.machine.node)}"])
+        page.add_list("set aside", [f"{status.set_aside.describe()}. {set_aside_list.advice(status.machine.node)}"])
     if status.healthy or not summarize:  # an add-on that needs attention is also a warning
         page.add_table("add-ons", [_Row([addon.key, addon.state]) for addon in status.addons])
         page.add_table("Helm releases", [_release_row(release) for release in status.releases])

@@ -1,1 +1,1 @@
-"""Copy the data of volumes to the backup target, and restore it."""
+"""The parts that control planes and nodes share: a volume's directory, set-aside data, the calls and the tunnel."""

@@ -1,9 +1,9 @@
 """Find and delete the data that was set aside on this node: deleted claims, replaced data, and clones of updates.
 
 Each piece is a directory in its volume's Directory.work, so a rename puts it there. The provisioner's helper pod does
-that for a deleted claim (builder/addons/storage), swap.py for a restore, and keeper.py before an update. The names on
-the disk are the only list: they survive a reinstallation and a rollback, and a provisioned volume's name tells its
-claim.
+that for a deleted claim (builder/addons/storage), swap.py for a restore, and rollback_clones.py before an update. The
+names on the disk are the only list: they survive a reinstallation and a rollback, and a provisioned volume's name tells
+its claim.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from nodebake.protocol.errors import AgentError
 
 from ..host import files
 from ..host.system import System, run_checked
-from . import swap, tree
+from . import swap, tar_stream
 from .directory import BusyError, Directory, declared, pinned, work_beside
 
 log = logging.getLogger(__name__)
@@ -182,7 +182,7 @@ def is_held(system: System, entry: Entry) -> bool:
 def measure(system: System, entry: Entry) -> int:
     """Return the bytes that an entry takes on the disk."""
     with pinned(Directory(system, entry.volume).work) as work:
-        return tree.used_bytes(work / entry.name)
+        return tar_stream.used_bytes(work / entry.name)
 
 
 @contextmanager

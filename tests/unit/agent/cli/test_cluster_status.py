@@ -16,7 +16,7 @@ from nodebake.agent.kube import masters
 from nodebake.agent.status import applications, cluster_objects, target
 from nodebake.agent.status.overview import Application, Kind, Overview, Problem, Release
 from nodebake.agent.update.command import machine_list
-from nodebake.agent.volumes.listing import ANNOTATION
+from nodebake.agent.volumes.set_aside_list import ANNOTATION
 from nodebake.protocol import paths
 from nodebake.protocol.errors import UsageError
 from nodebake.protocol.record import ClusterRecord

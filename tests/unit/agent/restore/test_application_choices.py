@@ -6,12 +6,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.backup import choice
+from nodebake.agent.backup.namespace_restores import Progress
+from nodebake.agent.backup_store.index import Moment
+from nodebake.agent.backup_store.objects import Objects
 from nodebake.agent.controller.inventory import title
 from nodebake.agent.restore.application import data, main, moments, plan, pods, work
-from nodebake.agent.volumes import choice
-from nodebake.agent.volumes.index import Moment
-from nodebake.agent.volumes.namespace_restores import Progress
-from nodebake.agent.volumes.objects import Objects
 from nodebake.protocol.errors import AgentError
 
 SECRET = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "db", "namespace": "shop"}}

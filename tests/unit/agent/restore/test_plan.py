@@ -9,12 +9,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.backup_store.repository import Copy
 from nodebake.agent.etcd import backup_target, uploads
 from nodebake.agent.etcd.retention import Backup
 from nodebake.agent.host.system import System
 from nodebake.agent.restore import control_planes, plan, typed_target
 from nodebake.agent.restore.bundles import Index
-from nodebake.agent.volumes.repository import Copy
 from nodebake.protocol import paths
 from nodebake.protocol.claims import Kind
 from nodebake.protocol.descent import Head
@@ -104,7 +104,7 @@ def test_the_plan_says_whether_the_hooks_of_an_update_run_again(
 
 def test_a_member_with_the_sites_own_data_is_never_ended(monkeypatch: pytest.MonkeyPatch) -> None:
     members = [Mock(cluster=""), Mock(cluster="e0")]
-    monkeypatch.setattr(control_planes, "_survey", lambda system: (members, ""))
+    monkeypatch.setattr(control_planes, "_member_states", lambda system: (members, ""))
     monkeypatch.setattr(control_planes, "running_cluster", lambda system: None)
     assert control_planes.clusters_to_end(Mock(), BACKUPS) == {"e0"}
     members.append(Mock(cluster="ab"))

@@ -11,6 +11,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.backup_store import bound_claims, catalog
+from nodebake.agent.backup_store.target_status import TargetStatus
 from nodebake.agent.cli import parser
 from nodebake.agent.etcd import backups, database
 from nodebake.agent.etcd.client import EtcdError
@@ -21,7 +23,6 @@ from nodebake.agent.restore import bundles, control_planes, progress, site
 from nodebake.agent.restore.progress import Progress
 from nodebake.agent.restore.site_claims import Fate, Outcome, SiteClaims
 from nodebake.agent.update.machine import behind
-from nodebake.agent.volumes import catalog, survey
 from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
@@ -39,15 +40,15 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> Mock:
     steps = Mock()
     for name in ("added_images", "backups", "control_planes", "masters", "nodes", "share_payloads"):
         monkeypatch.setattr(site, name, getattr(steps, name))
-    monkeypatch.setattr(survey, "read", steps.claims)
-    steps.claims.return_value = [survey.Claim("shop/data", {}, {}, [], Mock())]
+    monkeypatch.setattr(bound_claims, "read", steps.claims)
+    steps.claims.return_value = [bound_claims.Claim("shop/data", {}, {}, [], Mock())]
     steps.settle.return_value = Outcome("shop/data", Fate.RESTORED, "restored")
     monkeypatch.setattr(SiteClaims, "settle", lambda claims, claim: steps.settle(claims))
     monkeypatch.setattr(site, "_end_restored_rollout", lambda system: "")
     monkeypatch.setattr(site, "_RETRY_S", 0)
     steps.catalog = catalog.Catalog([steps.repository], [steps.copy])
     monkeypatch.setattr(catalog, "opened", lambda system: nullcontext(steps.catalog))
-    monkeypatch.setattr(survey.Record, "read", lambda api: survey.Record())
+    monkeypatch.setattr(TargetStatus, "read", lambda api: TargetStatus())
     steps.masters.connect.return_value = nullcontext()
     steps.added_images.restore.return_value = []
     steps.repository.is_retired = False
@@ -89,9 +90,9 @@ def test_workers_are_admitted_only_after_a_restore_of_etcd(steps: Mock, tmp_path
 def test_the_hooks_wait_for_the_pods_of_restored_claims(
     steps: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, patience_s: int, checks: int
 ) -> None:
-    def claim(name: str, ready: str) -> survey.Claim:
+    def claim(name: str, ready: str) -> bound_claims.Claim:
         pod = {"metadata": {}, "status": {"conditions": [{"type": "Ready", "status": ready}]}}
-        return survey.Claim(name, {}, {}, [pod, {"metadata": {}, "status": {"phase": "Succeeded"}}], Mock())
+        return bound_claims.Claim(name, {}, {}, [pod, {"metadata": {}, "status": {"phase": "Succeeded"}}], Mock())
 
     monkeypatch.setattr(progress, "_POLL_S", 0)
     monkeypatch.setattr(site, "_SETTLE_S", patience_s)
@@ -148,7 +149,7 @@ def test_no_rollout_waits_for_the_pods_of_a_claim_that_is_left_out(
     steps: Mock, monkeypatch: pytest.MonkeyPatch, capsys, ready: str, absent: list[str], reapplies: bool
 ) -> None:
     pod = {"metadata": {}, "status": {"conditions": [{"type": "Ready", "status": ready}]}}
-    steps.claims.return_value = [survey.Claim("shop/cache", {}, {}, [pod], Mock())]
+    steps.claims.return_value = [bound_claims.Claim("shop/cache", {}, {}, [pod], Mock())]
     monkeypatch.setattr(site.LocalVolume, "of", lambda volume: Mock(node="w1"))
     target = replace(target_after("2"), is_restored=True)
     monkeypatch.setattr(cluster_record, "synchronize", lambda system: ClusterRecord(target=target))

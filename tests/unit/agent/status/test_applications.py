@@ -8,6 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.backup import namespace_restores
 from nodebake.agent.controller import inventory_configmap, object_record
 from nodebake.agent.controller.charts import state
 from nodebake.agent.controller.inventory_configmap import InventoryRecord, pack
@@ -16,7 +17,6 @@ from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import ApiError
 from nodebake.agent.status import applications, deleted_workloads
 from nodebake.agent.status.overview import Overview
-from nodebake.agent.volumes import namespace_restores
 
 SECOND = Mock(generation=2)
 

@@ -7,11 +7,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.backup_store import catalog
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
-from nodebake.agent.kube.resources import NODES
+from nodebake.agent.kube.resources import NODES, VOLUMES
 from nodebake.agent.update.command import saved_data
-from nodebake.agent.volumes import catalog, listing, survey
+from nodebake.agent.volumes import set_aside_list
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
@@ -25,13 +26,13 @@ def test_a_released_volume_counts_as_data(tmp_path: Path) -> None:
     def volume(namespace: str) -> Json:
         return {"metadata": {"name": namespace}, "spec": {"claimRef": {"namespace": namespace}}}
 
-    assert not find(tmp_path, {survey.VOLUMES: [volume("blog")]})
-    assert find(tmp_path, {survey.VOLUMES: [volume("blog"), volume("shop")]}) == "the volume shop still exists"
+    assert not find(tmp_path, {VOLUMES: [volume("blog")]})
+    assert find(tmp_path, {VOLUMES: [volume("blog"), volume("shop")]}) == "the volume shop still exists"
 
 
 @pytest.mark.parametrize("published", ['{"count": 101}', "damaged"])
 def test_an_incomplete_list_of_a_node_counts_as_data(tmp_path: Path, published: str) -> None:
-    node = {"metadata": {"name": "worker-1", "annotations": {listing.ANNOTATION: published}}}
+    node = {"metadata": {"name": "worker-1", "annotations": {set_aside_list.ANNOTATION: published}}}
     assert find(tmp_path, {NODES: [node]}) == "worker-1 may have set aside its data"
 
 

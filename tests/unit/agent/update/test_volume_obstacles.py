@@ -4,10 +4,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.backup import namespace_restores
 from nodebake.agent.controller import inventory_configmap, object_record
 from nodebake.agent.update.command import volume_obstacles
 from nodebake.agent.update.coordinator import listing, readiness, waiting_pods
-from nodebake.agent.volumes import namespace_restores
 from nodebake.protocol.types import Json
 
 GONE = "the data of the claim shop/data is gone"

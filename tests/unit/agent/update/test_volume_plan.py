@@ -9,9 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.backup.hold_owner import Hold, Owner
 from nodebake.agent.update.command import control, image_plan, offer, volume_plan
 from nodebake.agent.update.command import main as command
-from nodebake.agent.volumes.hold_owner import Hold, Owner
 from nodebake.protocol import facts, paths
 from nodebake.protocol.claims import Method
 from nodebake.protocol.descent import Head

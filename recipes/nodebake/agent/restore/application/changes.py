@@ -14,6 +14,8 @@ from functools import cached_property
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
+from ...backup import namespace_restores
+from ...backup.object_collector import Collector
 from ...controller import object_record, prune
 from ...controller.charts import ledger, saved_releases
 from ...controller.charts.saved_releases import SavedRelease
@@ -23,8 +25,6 @@ from ...controller.inventory import title
 from ...controller.server_side_apply import ServerSideApply, revision_of
 from ...host.log import abbreviate
 from ...kube.client import Api
-from ...volumes import namespace_restores
-from ...volumes.collector import Collector
 from . import kinds, writer
 from .access import Evidence, grant_of
 from .kinds import Stage, kind_of

@@ -9,19 +9,19 @@ from nodebake.protocol import claims
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
+from ...backup import choice, node_program, restore, set_aside_data
+from ...backup.choice import Remains
+from ...backup.hold_owner import Owner
+from ...backup.namespace_restores import Progress
+from ...backup.restore import VolumeState
+from ...backup.set_aside_data import Kept
+from ...backup_store import series
+from ...backup_store.repository import Copy, last_good
 from ...host.log import printable
 from ...kube.as_node import is_ready
 from ...kube.client import Api, get_object
-from ...kube.resources import NODES
-from ...volumes import choice, node_program, recall, restore, series
-from ...volumes.choice import Remains
+from ...kube.resources import NODES, VOLUMES
 from ...volumes.directory import LocalVolume
-from ...volumes.hold_owner import Owner
-from ...volumes.namespace_restores import Progress
-from ...volumes.recall import Kept
-from ...volumes.repository import Copy, last_good
-from ...volumes.restore import VolumeState
-from ...volumes.survey import VOLUMES
 from .moments import Saved
 
 _PROVISIONED = "pv.kubernetes.io/provisioned-by"
@@ -178,7 +178,7 @@ class _Claim:
 
     def _find_deleted(self, facts: Remains, taken: str) -> None:
         node_program.wait_for(lambda: {} if self._has_stale_volume() else {"is_released": True})
-        found, doubts = recall.find(self._api, self._name)
+        found, doubts = set_aside_data.find(self._api, self._name)
         deleted = [kept for kept in found if kept.entry.is_deleted]
         own = [kept for kept in deleted if kept.entry.uid in self._uids or kept.entry.name == taken]
         if own and is_ready(get_object(self._api, f"{NODES}/{own[-1].node}")):

@@ -8,10 +8,10 @@ from enum import IntEnum
 from nodebake.protocol import claims
 from nodebake.protocol.types import Json
 
+from ...backup.claim_pods import BINDER
 from ...controller.charts.stored_release import HOOK
 from ...controller.data_objects import EXTENSIONS, api_group
 from ...controller.inventory import title
-from ...volumes.claim_pods import BINDER
 
 CLAIM = "PersistentVolumeClaim"
 DEFINITION = "CustomResourceDefinition.apiextensions.k8s.io"

@@ -17,14 +17,14 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.tables import table
 from nodebake.protocol.types import Json
 
+from ...backup_store import catalog, objects, series
+from ...backup_store.index import Contents, Index, Moment
+from ...backup_store.repository import Copy, last_good
 from ...controller.charts import saved_releases
 from ...controller.charts.saved_releases import SavedRelease
 from ...controller.charts.stored_release import titles_of
 from ...controller.inventory import title
 from ...host.log import abbreviate, printable
-from ...volumes import catalog, objects, series
-from ...volumes.index import Contents, Index, Moment
-from ...volumes.repository import Copy, last_good
 from . import kinds
 
 _SEE_LIST = "`kubectl nodebake backup list` shows the moments"

@@ -9,15 +9,15 @@ from nodebake.protocol import claims
 from nodebake.protocol.consent import RELEASE
 from nodebake.protocol.errors import AgentError, UsageError
 
+from ...backup import choice, downtime, namespace_restores, restore
+from ...backup.namespace_restores import Progress
+from ...backup_store.index import Contents
+from ...backup_store.repository import Copy
+from ...backup_store.target_status import TargetStatus
 from ...controller import object_record
 from ...controller.charts import ledger, saved_releases
 from ...host.log import printable
 from ...kube.client import Api, get_object
-from ...volumes import choice, downtime, namespace_restores, restore
-from ...volumes.index import Contents
-from ...volumes.namespace_restores import Progress
-from ...volumes.repository import Copy
-from ...volumes.survey import Record
 from . import data, kinds, moments, pods
 from .changes import Changes
 from .moments import History, Saved
@@ -88,7 +88,7 @@ def create(api: Api, contents: Contents, options: Options) -> Plan:
     else:
         saved, remarks = history.newest_usable(expected)
         option = f"to restore {moments.describe(saved.moment)}, add: --copy {saved.moment.run}"
-        choice.require_newest_moment(contents, Record.read(api), saved.moment.time, option)
+        choice.require_newest_moment(contents, TargetStatus.read(api), saved.moment.time, option)
         _require_one_series(history, saved, expected, options.without)
     _check_omissions(saved, options.without)
     saved_releases.require_trusted(ledger.get(api).releases, options.namespace, saved.releases)

@@ -12,16 +12,16 @@ from typing import Any
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
+from ...backup import downtime, namespace_restores, restore, set_aside_data
+from ...backup.hold_owner import Hold, Owner
+from ...backup_store import series
 from ...controller.charts import saved_releases
 from ...controller.inventory import title
 from ...controller.server_side_apply import ServerSideApply
 from ...host.log import printable, short_reason
 from ...kube.as_node import is_ready
 from ...kube.client import MERGE, Api, get_object, try_call
-from ...kube.resources import NODES
-from ...volumes import downtime, namespace_restores, recall, restore, series
-from ...volumes.hold_owner import Hold, Owner
-from ...volumes.survey import VOLUMES
+from ...kube.resources import NODES, VOLUMES
 from . import data, kinds, pods, writer
 from .kinds import Stage
 from .plan import Plan
@@ -57,7 +57,7 @@ def _bind(api: Api, claim: Json, step: data.Step) -> Json:
     """Give a claim a volume on its earlier node, which may be the only one where its pods can run."""
     node = next((source.node for source in step.sources if not isinstance(source, str)), "")
     if node and is_ready(get_object(api, f"{NODES}/{node}")):
-        recall.attract(api, claim, node)
+        set_aside_data.attract(api, claim, node)
     return restore.bind(api, claim, node)
 
 

@@ -13,12 +13,12 @@ from nodebake.protocol.consent import BINDINGS
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
+from ...backup.object_collector import saved_form
 from ...controller import object_record
 from ...controller.inventory import title
 from ...controller.object_record import ObjectRecord
 from ...controller.server_side_apply import ServerSideApply, revision_of
 from ...kube.client import MERGE, METADATA, Api, ApiError, get_object, try_call
-from ...volumes.collector import saved_form
 from .kinds import CLAIM, RUNS_ONCE, kind_of
 
 _MANAGER = "nodebake-restore"

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from nodebake.protocol.types import Json
 
+from ...backup.before_update import Trace
 from ...controller.checkpoint import Checkpoint, Kind, undo_reader
-from ...volumes.before_update import Trace
 
 
 class EarlierData(NamedTuple):

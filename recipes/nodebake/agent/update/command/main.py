@@ -18,6 +18,7 @@ from nodebake.protocol.rollout import Rollout
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.update_round import UpdateRound
 
+from ...backup import node
 from ...content.client import Client
 from ...controller import inventory_configmap
 from ...etcd.member import removal
@@ -25,7 +26,6 @@ from ...host import generations, identity
 from ...host.system import System
 from ...install import cluster_record, move_from_0_3, version_gap
 from ...kube import masters
-from ...volumes import node
 from .. import progress
 from ..bundle import open_bundle
 from ..coordinator import transitions

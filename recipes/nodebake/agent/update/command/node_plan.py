@@ -16,8 +16,7 @@ from ...host.log import abbreviate, short_reason
 from ...host.system import System
 from ...kube import masters
 from ...kube.client import METADATA_LIST, Api
-from ...kube.resources import NODES
-from ...volumes.survey import VOLUMES
+from ...kube.resources import NODES, VOLUMES
 from ..coordinator import drain, evicted_pods
 from ..coordinator.scheduler import is_drained
 

@@ -7,11 +7,12 @@ from contextlib import suppress
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 
+from ...backup_store import catalog
 from ...host.log import short_reason
 from ...host.system import System
 from ...kube.client import METADATA_LIST, Api
-from ...kube.resources import NODES
-from ...volumes import catalog, listing, survey
+from ...kube.resources import NODES, VOLUMES
+from ...volumes import set_aside_list
 
 
 def find(system: System, api: Api, namespace: str) -> str:
@@ -22,7 +23,7 @@ def find(system: System, api: Api, namespace: str) -> str:
 def _in_cluster(api: Api, namespace: str) -> str:
     for claim in api.items(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims", accept=METADATA_LIST):
         return f"the claim {namespace}/{claim['metadata']['name']} still exists"
-    for volume in api.items(survey.VOLUMES):
+    for volume in api.items(VOLUMES):
         if volume["spec"].get("claimRef", {}).get("namespace") == namespace:
             return f"the volume {volume['metadata']['name']} still exists"
     return ""
@@ -33,7 +34,7 @@ def _on_nodes(api: Api, namespace: str) -> str:
         name = node["metadata"]["name"]
         is_complete = False
         with suppress(AgentError):
-            published = listing.of_node(node)
+            published = set_aside_list.of_node(node)
             for entry in published.entries:
                 if entry.claim.startswith(f"{namespace}/"):
                     return f"{name} has set aside the data of {entry.claim}"

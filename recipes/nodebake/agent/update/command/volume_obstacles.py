@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 
+from ...backup import downtime, namespace_restores
 from ...host.log import abbreviate
 from ...kube.client import Api
-from ...volumes import downtime, namespace_restores
 from ..coordinator import waiting_pods
 
 

@@ -13,15 +13,16 @@ from nodebake.protocol.errors import AgentError, UpdateError
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.typed_json import UnreadableRecord
 
+from ...backup import before_update
+from ...backup_store import bound_claims
+from ...backup_store.bound_claims import Claim
 from ...controller.checkpoint import Checkpoint, Kind
 from ...etcd import backup_target
 from ...host.identity import identity
 from ...host.log import printable, short_reason
 from ...host.system import System
 from ...kube import masters
-from ...volumes import before_update, survey
 from ...volumes.directory import LocalVolume
-from ...volumes.survey import Claim
 from . import confirmation, earlier_data, volume_obstacles
 from .confirmation import Risk
 from .earlier_data import EarlierData
@@ -56,7 +57,7 @@ class VolumePlan:
         self._is_urgent = is_urgent
         self._has_target = bool(system.exists(paths.BACKUP_TARGET))
         with masters.connect(system) as api:
-            self._claims = survey.read(api, True)  # a clone needs no target
+            self._claims = bound_claims.read(api, True)  # a clone needs no target
             self._restore = volume_obstacles.unfinished_restore(api)
         if self._restore and not is_urgent:
             raise UpdateError(f"cannot start the update: {self._restore}")

@@ -9,12 +9,12 @@ import time
 
 from nodebake.protocol.rollout import Rollout
 
+from ...backup import downtime, node
+from ...backup.hold_owner import Owner
 from ...host.log import abbreviate, printable
 from ...host.system import System
 from ...kube import masters
 from ...kube.client import Api
-from ...volumes import downtime, node
-from ...volumes.hold_owner import Owner
 from . import image_digests, listing, newer_pods
 
 

@@ -1,0 +1,247 @@
+"""Save one namespace as one moment: its objects and its claims. Record each result for status."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from nodebake.protocol import claims
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
+
+from ..backup_store import bound_claims, catalog, lease, maintenance, objects, repair, series
+from ..backup_store.bound_claims import Claim
+from ..backup_store.index import Entry, Index, Moment
+from ..backup_store.repository import Copy, Repository, RepositoryError, Taken
+from ..backup_store.session import Session, result_for
+from ..host import generations
+from ..kube import masters
+from ..kube.client import Api
+from ..volumes.directory import LocalVolume
+from . import copy_from_node, schedule
+from .copy_from_node import Order
+from .object_collector import Collector
+from .schedule import Job
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The result for one claim.
+
+    Attributes:
+        name: NAMESPACE/CLAIM.
+        copy: The new copy, or None.
+        problem: Why there is no new copy, or why it may be unusable. "" after a success.
+        last_good: The description of the last good copy, or "". It is known even if the target is missing.
+    """
+
+    name: str
+    copy: Copy | None
+    problem: str = ""
+    last_good: str = ""
+
+    def describe(self) -> str:
+        """Return one line for the operator."""
+        if self.copy:
+            return f"{self.name}: copy {self.copy.describe()}{f': {self.problem}' if self.problem else ''}"
+        fallback = f"The last good copy is {self.last_good}" if self.last_good else "No earlier copy is known"
+        return f"cannot copy {self.name}: {self.problem}. {fallback}"
+
+
+@dataclass(frozen=True)
+class ObjectsOutcome:
+    """The result for the objects of the namespace `name`. `problem` is "" after a success."""
+
+    name: str
+    problem: str = ""
+
+    def describe(self) -> str:
+        """Return one line for the operator."""
+        if self.problem:
+            return f"cannot save all objects of the namespace {self.name}: {self.problem}"
+        return f"{self.name}: objects saved"
+
+
+class Saver:
+    """Does the saving of one job.
+
+    Args:
+        session: The target.
+        api: A client for this thread.
+        job: The job.
+    """
+
+    def __init__(self, session: Session, api: Api, job: Job) -> None:
+        self._session = session
+        self._contents = session.contents
+        self._api = api
+        self._job = job
+        self._objects_problem = ""
+        self._saving_objects = threading.Thread(target=self._save_objects)
+        plan = generations.completed_plan(session.system)
+        self._moment = Moment(self._contents.next_run(), job.namespace, time.time(), plan, job.before)
+
+    def run(self) -> Iterator[Outcome | ObjectsOutcome]:
+        """Yield each outcome. A claim whose copy has given way to a command has none."""
+        self._saving_objects.start()  # meanwhile, a node starts its pod and reads its volumes
+        try:
+            for group in groups(self._job.chosen):
+                if not self._session.should_end.is_set():
+                    yield from self._copy(group)
+        finally:
+            self._saving_objects.join()
+        if self._job.saves_objects:
+            try:
+                if not self._moment.entries and not self._session.should_end.is_set():
+                    self._store([])
+            except (AgentError, OSError) as error:
+                self._objects_problem = str(error)
+            yield ObjectsOutcome(self._job.namespace, self._objects_problem)
+
+    def _save_objects(self) -> None:
+        if not self._job.saves_objects:
+            return
+        self._objects_problem = "the work on them has ended unexpectedly"
+        try:
+            with masters.connect(self._session.system, lease.USER) as api:
+                collected = Collector(api).collect(self._job.namespace)
+            self._moment = replace(self._moment, objects=objects.save(self._contents.target, collected))
+            self._objects_problem = "; ".join(collected.gaps)
+        except (AgentError, OSError) as error:
+            self._objects_problem = str(error)
+
+    def _copy(self, group: Sequence[Claim]) -> Iterator[Outcome]:
+        """Copy claims that share a pause."""
+        orders = []
+        for claim in group:
+            try:
+                orders.append(self._order(claim))
+            except (AgentError, OSError) as error:
+                if not self._session.should_end.is_set():
+                    yield self._failed(claim, error)
+        if not orders:
+            return
+        began = time.time()
+        log.info("copying %s", ", ".join(order.claim.name for order in orders))
+        try:
+            pause_s = setting(claims.pause_s, self._job.manifest)
+            results = copy_from_node.take(self._api, orders, pause_s, self._session.should_end, self._job.clone_order)
+            taken = zip(orders, results, strict=True)
+            if entries := [_entry(order, began, result) for order, result in taken if isinstance(result, Taken)]:
+                self._store(entries)
+        except (AgentError, OSError) as error:
+            results = [error if isinstance(error, AgentError) else AgentError(str(error))] * len(orders)
+        for order, result in zip(orders, results, strict=True):
+            if isinstance(result, Taken):
+                yield self._succeeded(order.claim)
+            elif not self._session.should_end.is_set():
+                yield self._failed(order.claim, result, order.repository)
+
+    def _order(self, claim: Claim) -> Order:
+        limit = setting(claims.limit, self._job.manifest)
+        claim = bound_claims.refreshed(
+            self._api, claim
+        )  # the other claims, or the wait for the lease, may have taken hours
+        name = self._contents.keys[-1].of_claim(self._contents.target, claim.uid).name
+        repository = catalog.repository_named(self._contents, name)
+        repair.prepare(self._contents, repository, is_unfinished=bool(claim.result.unfinished_since))
+        unfinished = replace(claim.result, unfinished_since=claim.result.unfinished_since or time.time())
+        bound_claims.record_result(self._api, claim, unfinished)  # this process may be killed
+        command = claim.coverage.command
+        tags = {"claim": claim.name, "uid": claim.uid, "node": _node_of(claim)}
+        tags["directory"] = command.directory if command else ""
+        entries = self._contents.index.entries()
+        siblings = {entry.repository for moment, entry in entries if moment.namespace == claim.namespace} - {name}
+        return Order(claim, repository, tags, self._parent(claim, repository), limit, tuple(sorted(siblings)))
+
+    def _parent(self, claim: Claim, repository: Repository) -> Taken | None:
+        copies = [copy for copy in self._copies(claim) if copy.repository == repository]
+        if not copies or schedule.needs_healing(self._contents, copies[-1]):
+            return None
+        entries = self._contents.index.entries()
+        return next(entry.taken for moment, entry in entries if (moment.run, entry.uid) == (copies[-1].run, claim.uid))
+
+    def _store(self, entries: list[Entry]) -> None:
+        """Add copies to the moment, and write the index."""
+        self._saving_objects.join()
+        moment = replace(self._moment, entries=[*self._moment.entries, *entries])
+        consistent = [entry for entry in moment.entries if entry.taken.kind != claims.Kind.LIVE_FILES]
+        moment = replace(moment, is_whole=not self._objects_problem and len(consistent) == len(self._job.covered))
+
+        def changed(index: Index) -> Index:
+            checked = {moment.namespace: time.time(), **index.checked}
+            if any(entry.repository in index.damaged for entry in entries):
+                checked[moment.namespace] = 0  # the next check finishes the repair
+            names = {entry.repository for entry in entries}
+            awaited = [name for name in index.awaited if name not in names]
+            return replace(index.with_moment(moment), checked=checked, awaited=awaited)
+
+        self._contents.change(changed)
+        self._moment = moment
+        for entry in entries:
+            self._contents.files[entry.repository].add(f"snapshots/{entry.taken.snapshot}")
+
+    def _succeeded(self, claim: Claim) -> Outcome:
+        copies = self._copies(claim)
+        result = result_for(claim, catalog.listed_copies(self._contents, claim.namespace))
+        last_good = result.last_good
+        if not last_good or (copies[-1].is_empty and claim.result.last_good):  # version 0.4.0 may have written it
+            last_good = claim.result.last_good
+        result = replace(result, last_good=last_good, interval_s=self._job.interval_s)
+        bound_claims.record_result(self._api, claim, replace(result, attempted=time.time()))
+        return Outcome(claim.name, copies[-1], copies[-1].doubt, claim.result.last_good)
+
+    def _failed(self, claim: Claim, error: Exception, repository: Repository | None = None) -> Outcome:
+        unfinished_since = claim.result.unfinished_since or time.time()
+        is_garbage = claim.coverage.command and not isinstance(error, RepositoryError)  # it may be endless output
+        if repository and (is_garbage or maintenance.is_short(self._contents.target)):
+            with suppress(AgentError, OSError):  # the next claim may need the space
+                self._contents.list_again(repository.name)
+                if repository.name not in self._contents.index.damaged:
+                    maintenance.prune(self._contents, repository)
+        result = replace(claim.result, attempted=time.time(), problem=str(error), unfinished_since=unfinished_since)
+        bound_claims.record_result(self._api, claim, replace(result, interval_s=self._job.interval_s))
+        return Outcome(claim.name, None, str(error), claim.result.last_good)
+
+    def _copies(self, claim: Claim) -> list[Copy]:
+        return [copy for copy in catalog.listed_copies(self._contents, claim.namespace) if copy.uid == claim.uid]
+
+
+def groups(chosen: Sequence[Claim]) -> list[list[Claim]]:
+    """Put the claims together that pods connect, so that a database and its log are from the same instant."""
+    found: list[tuple[set[tuple[str, str]], list[Claim]]] = []
+    for claim in chosen:
+        writers = [] if claim.coverage.command else claims.writers(claim.manifest, claim.pods)
+        pods = {(_node_of(claim), pod["metadata"]["uid"]) for pod in writers if claims.is_active(pod)}
+        connected = [group for group in found if group[0] & pods]
+        members = [*(member for _, others in connected for member in others), claim]
+        found = [group for group in found if not group[0] & pods]
+        found.append((pods.union(*(others for others, _ in connected)), members))
+    # Within a namespace too, a claim that fails or takes long must not keep the others waiting.
+    return sorted((members for _, members in found), key=lambda group: group[0].result.unfinished_since)
+
+
+def _entry(order: Order, began: float, taken: Taken) -> Entry:
+    claim = order.claim
+    return Entry(
+        claim.name, claim.uid, _node_of(claim), order.repository.name, began, taken, series.continued_by(claim.volume)
+    )
+
+
+def _node_of(claim: Claim) -> str:
+    volume = LocalVolume.of(claim.volume)
+    return volume.node if volume else ""
+
+
+def setting[T](read: Callable[[Json], T], namespace: Json) -> T:
+    """Return the value of a namespace's annotation, or raise AgentError."""
+    try:
+        return read(namespace)
+    except ValueError as error:
+        raise AgentError(str(error)) from None

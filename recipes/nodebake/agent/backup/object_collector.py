@@ -1,0 +1,263 @@
+"""Read from the API server the objects from which a namespace's applications can be restored.
+
+These are the Namespace, its objects that no controller creates again, the cluster-wide objects of its Helm releases,
+the volumes of its claims, and the definitions of its custom resources.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import chain
+from typing import NamedTuple
+from urllib.parse import quote, urlencode
+
+from nodebake.protocol import claims, generated
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
+from nodebake.protocol.workloads import controller_of
+
+from ..backup_store.objects import Objects
+from ..host.log import printable
+from ..kube.client import METADATA_LIST, Api, get_object
+
+_NAMESPACES = "/api/v1/namespaces"
+_QUIET = "kube-node-lease"  # a namespace in which no tenant has objects
+_VOLUMES = "/api/v1/persistentvolumes"
+_DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
+_DISCOVERY = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
+_MANAGED_BY_HELM = "app.kubernetes.io/managed-by=Helm"
+_RELEASE_NAMESPACE = "meta.helm.sh/release-namespace"
+_LEADER = "control-plane.alpha.kubernetes.io/leader"  # makes a ConfigMap a lease
+# Tenants choose the number and the size of their objects, and one object can have megabytes.
+_PAGE = 10  # objects
+_MEMORY = 100_000_000  # bytes for the objects of one namespace
+_VALUE_BYTES = 100  # what Python needs for a parsed value, besides its text
+_DEPTH = 200  # levels of an object; the API server accepts more than Python can write
+_LIST_S = 120  # for the objects of one kind in one namespace
+
+
+class _Resource(NamedTuple):
+    """A kind of object. `api_version` is GROUP/VERSION, or VERSION for the core group."""
+
+    api_version: str
+    kind: str
+    plural: str
+    is_namespaced: bool
+
+    @property
+    def name(self) -> str:
+        """The name for kubectl, which is also that of a CustomResourceDefinition."""
+        return f"{self.plural}.{self.api_version.rpartition('/')[0]}".removesuffix(".")
+
+    def path(self, namespace: str = "") -> str:
+        top = f"/apis/{self.api_version}" if "/" in self.api_version else f"/api/{self.api_version}"
+        return f"{top}/namespaces/{namespace}/{self.plural}" if namespace else f"{top}/{self.plural}"
+
+
+@dataclass
+class _Collection:
+    """The work on one namespace. `room` is what remains of _MEMORY."""
+
+    room: int
+    items: list[Json] = field(default_factory=list)
+    gaps: list[str] = field(default_factory=list)
+
+    def add(self, item: Json) -> None:
+        if _depth(item) > _DEPTH:
+            raise AgentError(f"{item['metadata']['name']} has more than {_DEPTH} levels")
+        saved = saved_form(item)
+        self.room = self.room_after(json.dumps(saved))
+        self.items.append(saved)
+
+    def room_after(self, text: str) -> int:
+        """Return the room that parsing a JSON text would leave, or raise AgentError."""
+        room = self.room - len(text) - _VALUE_BYTES * sum(map(text.count, ",{["))
+        if room < 0:
+            raise AgentError(f"the namespace's objects need more than {_MEMORY // 1_000_000} MB of memory")
+        return room
+
+    def of_kind(self, kind: str) -> list[Json]:
+        return [item for item in self.items if (item["apiVersion"], item["kind"]) == ("v1", kind)]
+
+
+def namespaces(api: Api) -> list[Json]:
+    """Return the Namespaces whose objects are saved. The remains of a deleted one must not become its newest copy."""
+    return [item for item in api.items(_NAMESPACES) if not item["metadata"].get("deletionTimestamp")]
+
+
+class Collector:
+    """Reads the objects of several namespaces, and discovers the API only once. For one thread."""
+
+    def __init__(self, api: Api) -> None:
+        self._api = api
+        self._silent: set[_Resource] = set()  # each request for these would wait for the timeout
+        self._release_objects: dict[_Resource, dict[str, list[str]]] = {}  # namespace -> names
+
+    def collect(self, namespace: str) -> Objects:
+        """Return a namespace's objects, sorted. A kind that cannot be read becomes a gap.
+
+        Raises:
+            ApiError: The namespace does not exist, or the API server serves no requests.
+            OSError: The API server does not answer.
+        """
+        collection = _Collection(_MEMORY)
+        collection.add(self._api.call("GET", f"{_NAMESPACES}/{namespace}"))
+        resources, stale = self._discovery
+        collection.gaps += [f"the objects of {name} are missing: that API does not answer" for name in stale]
+        for resource in resources:
+            with self._noting_gap(collection, resource.name):
+                self._add_all(collection, resource, namespace)
+        with self._noting_gap(collection, "persistentvolumes"):
+            self._add_volumes(collection, namespace)
+        # The same object can be both a definition and a part of a release.
+        unique = {_identity(item): item for item in collection.items}
+        return Objects([unique[key] for key in sorted(unique)], tuple(sorted(collection.gaps)))
+
+    @contextmanager
+    def _noting_gap(self, collection: _Collection, name: str) -> Iterator[None]:
+        """Leave out all objects of a kind that fails, so that the other kinds have their room."""
+        count = len(collection.items)
+        room = collection.room
+        try:
+            yield
+        except (AgentError, OSError, RecursionError) as error:
+            self._api.call("GET", f"{_NAMESPACES}/default")  # raises if the fault is not that of one kind
+            del collection.items[count:]
+            collection.room = room
+            collection.gaps.append(f"the {name} are missing: {printable(str(error), 200)}")
+
+    def _add_all(self, collection: _Collection, resource: _Resource, namespace: str) -> None:
+        if resource in self._silent:
+            raise TimeoutError("timed out")
+        count = len(collection.items)
+        if resource.is_namespaced:
+            items = self._listed(collection, resource, namespace)
+        else:
+            items = self._of_releases(resource, namespace)
+        try:
+            for item in filter(_is_needed, items):
+                collection.add(item)
+        except TimeoutError:
+            self._silent.add(resource)
+            self._api.call("GET", resource.path(_QUIET if resource.is_namespaced else ""), query={"limit": "1"})
+            self._silent.remove(resource)  # only this namespace is slow
+            raise
+        has_items = len(collection.items) > count
+        if has_items and (definition := get_object(self._api, f"{_DEFINITIONS}/{resource.name}")):
+            collection.add(definition)
+
+    def _listed(self, collection: _Collection, resource: _Resource, namespace: str) -> Iterator[Json]:
+        deadline = time.monotonic() + _LIST_S
+        query = {"limit": str(_PAGE)}
+        while time.monotonic() < deadline:
+            text = self._api.text(f"{resource.path(namespace)}?{urlencode(query)}")
+            collection.room_after(text)
+            page = json.loads(text)
+            for item in page["items"] or ():
+                yield {**item, "apiVersion": resource.api_version, "kind": resource.kind}
+            query["continue"] = page["metadata"].get("continue")
+            if not query["continue"]:
+                return
+        raise AgentError(f"listing them takes more than {_LIST_S} s")
+
+    def _of_releases(self, resource: _Resource, namespace: str) -> Iterator[Json]:
+        """Yield the cluster-wide objects that Helm has marked as those of a release in the namespace."""
+        if resource not in self._release_objects:
+            names = defaultdict(list)
+            for item in self._api.items(resource.path(), accept=METADATA_LIST, labelSelector=_MANAGED_BY_HELM):
+                names[claims.annotations_of(item).get(_RELEASE_NAMESPACE, "")].append(item["metadata"]["name"])
+            self._release_objects[resource] = names
+        for name in self._release_objects[resource].get(namespace, ()):
+            if item := get_object(self._api, f"{resource.path()}/{quote(name, safe='')}"):
+                yield item
+
+    def _add_volumes(self, collection: _Collection, namespace: str) -> None:
+        for claim in collection.of_kind("PersistentVolumeClaim"):
+            name = claim["spec"].get("volumeName")
+            volume = get_object(self._api, f"{_VOLUMES}/{quote(name, safe='')}") if name else {}
+            if volume and volume["spec"].get("claimRef", {}).get("namespace") == namespace:
+                collection.add(volume)
+
+    @cached_property
+    def _discovery(self) -> tuple[list[_Resource], list[str]]:
+        """The resources that store objects, the core group first, and the API versions that do not answer."""
+        resources: dict[str, _Resource] = {}
+        stale = []
+        lists = [self._api.call("GET", path, accept=_DISCOVERY)["items"] for path in ("/api", "/apis")]
+        for group in chain(*lists):
+            group_name = group["metadata"].get("name", "")
+            if group_name.endswith("metrics.k8s.io"):  # these APIs store nothing, and are often down
+                continue
+            for version in group.get("versions") or ():  # the preferred version is the first
+                api_version = f"{group_name}/{version['version']}".removeprefix("/")
+                if version.get("freshness") == "Stale":
+                    stale.append(api_version)
+                    continue
+                for resource in _stored_resources(api_version, version):
+                    resources.setdefault(resource.name, resource)
+        return list(resources.values()), stale
+
+
+def _stored_resources(api_version: str, version: Json) -> Iterator[_Resource]:
+    for entry in version.get("resources") or ():
+        if {"list", "create"} <= set(entry.get("verbs") or ()):
+            kind = entry["responseKind"]["kind"]
+            example = {"apiVersion": api_version, "kind": kind, "metadata": {"uid": "any"}}
+            if not generated.is_made_by_cluster(example):
+                yield _Resource(api_version, kind, entry["resource"], entry["scope"] == "Namespaced")
+
+
+def _is_needed(item: Json) -> bool:
+    metadata = item["metadata"]
+    kind = (item["apiVersion"], item["kind"])
+    owners = metadata.get("ownerReferences") or ()
+    if any(owner.get("kind") == "Pod" for owner in owners):
+        return False
+    if kind == ("v1", "PersistentVolumeClaim"):  # its data is copied, even while a pod delays its deletion
+        return True
+    if metadata.get("deletionTimestamp") or _LEADER in claims.annotations_of(item):
+        return False
+    if kind == ("v1", "Secret"):  # its controller would generate a new password, which the restored data lacks
+        return True
+    return not (controller_of(item) or generated.is_made_by_cluster(item) or _has_finished(item))
+
+
+def _has_finished(item: Json) -> bool:
+    """Return True for a Pod or a Job that would run a second time after a restore."""
+    if (item["apiVersion"], item["kind"]) == ("batch/v1", "Job"):
+        conditions = item.get("status", {}).get("conditions") or ()
+        return any(entry["type"] in ("Complete", "Failed") and entry["status"] == "True" for entry in conditions)
+    return (item["apiVersion"], item["kind"]) == ("v1", "Pod") and not claims.is_active(item)
+
+
+def saved_form(item: Json) -> Json:
+    """Drop the generated fields, except those that say which claim had which data, and who owned or managed what."""
+    saved = generated.without_generated(item)
+    kept = {key: item["metadata"][key] for key in ("uid", "ownerReferences") if key in item["metadata"]}
+    # Without its field managers, the next upgrade would not remove the fields that a chart or a manifest has dropped.
+    entries = [entry for entry in item["metadata"].get("managedFields", ()) if entry.get("subresource") != "status"]
+    if entries:
+        kept["managedFields"] = [{key: value for key, value in entry.items() if key != "time"} for entry in entries]
+    saved = {**saved, "metadata": saved["metadata"] | kept}
+    if (item["apiVersion"], item["kind"]) == ("v1", "PersistentVolumeClaim"):
+        saved["spec"] = item["spec"]
+    return saved
+
+
+def _depth(item: Json) -> int:
+    depth = 0
+    level: list[object] = [item]
+    while containers := [value for value in level if isinstance(value, dict | list)]:
+        level = list(chain.from_iterable(value.values() if isinstance(value, dict) else value for value in containers))
+        depth += 1
+    return depth
+
+
+def _identity(item: Json) -> tuple[str, str, str]:
+    return item["apiVersion"], item["kind"], item["metadata"]["name"]

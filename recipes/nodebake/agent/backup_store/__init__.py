@@ -1,0 +1,1 @@
+"""The backup target: its restic repositories, their index and retention, and the lease for writing there."""

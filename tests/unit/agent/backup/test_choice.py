@@ -1,0 +1,150 @@
+"""Every kind of restore passes every guard, before a pod stops."""
+
+from contextlib import nullcontext
+from dataclasses import replace
+from datetime import timedelta
+
+import pytest
+
+from nodebake.agent.backup import downtime
+from nodebake.agent.cli import restore_claim
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.rollout import RolloutState
+from tests.support.coordinator import STARTED
+from tests.support.generations import target_after
+from tests.support.restore_site import KINDS, MB, NOON, Site
+
+HOUR = timedelta(hours=1)
+each_kind = pytest.mark.parametrize("kind", KINDS)
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    return Site(tmp_path, monkeypatch)
+
+
+def update(state):
+    return replace(STARTED, state=state, target=target_after("1"))
+
+
+@each_kind
+def test_the_pods_have_stopped_when_the_data_is_replaced(site, kind):
+    site.restore(kind)
+    assert site.filled == {"shop/db": False}
+    holds = downtime.unfinished(site.api).values()
+    assert [hold.owner for hold in holds] == (["rollback"] if kind == "rollback" else []), "its rollout releases it"
+    assert len(site.held) == len(holds)
+
+
+@each_kind
+def test_a_retired_key_needs_more_than_yes(site, kind, capsys):
+    site.retire_key()
+    with pytest.raises(AgentError, match="only a retired key opens"):
+        site.restore(kind)
+    assert site.is_untouched and "could have forged" in capsys.readouterr().out
+    site.answer("y\n")
+    site.restore(kind)
+    assert site.filled
+
+
+@pytest.mark.parametrize("is_archive", [False, True])
+def test_naming_a_copy_does_not_vouch_for_its_retired_key(site, tmp_path, is_archive):
+    site.retire_key()
+    site.found.copies = [replace(copy, size=1) for copy in site.found.copies]
+    output = tmp_path / "copy.tar" if is_archive else None
+    with pytest.raises(AgentError, match="only a retired key opens"):
+        restore_claim.restore("shop/db", "db", "", output, empty=False, dry_run=False, yes=True)
+    assert site.is_untouched and not list(tmp_path.glob("*.tar*"))
+
+
+@pytest.mark.parametrize("kind", ["namespace", "site", "rollback"])
+def test_one_answer_covers_all_claims(tmp_path, monkeypatch, kind):
+    site = Site(tmp_path, monkeypatch, ["db", "files"])
+    site.retire_key()
+    site.answer("y\n")
+    site.restore(kind)
+    assert site.filled.keys() == {"shop/db", "shop/files"}
+
+
+@each_kind
+def test_the_room_is_checked_before_pods_stop(site, kind):
+    site.usable_bytes = 60 * MB
+    with pytest.raises(AgentError, match=r"the disk of /srv/db on worker-1 is too full\. Free 41 MB"):
+        site.restore(kind)
+    assert site.is_untouched
+
+
+@pytest.mark.parametrize("kind", ["namespace", "rollback"])
+def test_claims_that_stop_together_must_fit_on_their_disk_together(tmp_path, monkeypatch, kind):
+    site = Site(tmp_path, monkeypatch, ["db", "files"])
+    site.usable_bytes = 150 * MB
+    with pytest.raises(AgentError, match="Free 51 MB"):
+        site.restore(kind)
+    assert site.is_untouched
+
+
+def test_the_volumes_of_a_node_with_version_0_5_may_be_on_different_disks(tmp_path, monkeypatch):
+    site = Site(tmp_path, monkeypatch, ["db", "files"])
+    site.usable_bytes = 150 * MB
+    site.disk = 0
+    site.restore("rollback")
+    assert len(site.filled) == 2
+
+
+@each_kind
+def test_a_newer_backup_disk_is_noticed(site, kind):
+    site.use_other_disk(NOON + HOUR)
+    if kind == "rollback":  # it knows its copy, so it needs the other disk only if this one lacks that copy
+        site.found.copies = []
+    with pytest.raises(AgentError, match="may be on another backup disk, which was in use until 2027-01-01 13:00"):
+        site.restore(kind)
+    assert site.is_untouched
+
+
+@each_kind
+def test_an_older_backup_disk_is_no_obstacle(site, kind):
+    site.use_other_disk(NOON - HOUR)
+    site.restore(kind)
+    assert site.filled
+
+
+def test_an_archive_notices_a_newer_backup_disk(site, tmp_path):
+    site.use_other_disk(NOON + HOUR)
+    with pytest.raises(AgentError, match="may be on another backup disk"):
+        restore_claim.restore("shop/db", "", "", tmp_path / "copy.tar", empty=False, dry_run=False, yes=True)
+
+
+@each_kind
+def test_a_running_update_stops_all_but_its_rollback(site, kind):
+    site.rollout = update(RolloutState.UPDATING)
+    with nullcontext() if kind == "rollback" else pytest.raises(AgentError, match="kubectl nodebake update pause"):
+        site.restore(kind)
+    assert site.is_untouched == (kind != "rollback")
+
+
+@pytest.mark.parametrize("kind", ["claim", "namespace"])
+def test_an_update_that_starts_during_the_question_stops_the_restore(site, kind, monkeypatch):
+    def answer(_):
+        site.rollout = update(RolloutState.UPDATING)
+        return "y"
+
+    site.retire_key()
+    monkeypatch.setattr("nodebake.agent.host.question.ask", answer)
+    with pytest.raises(AgentError, match="is running"):
+        site.restore(kind)
+    assert site.is_untouched
+
+
+@each_kind
+def test_a_paused_update_stops_no_restore(site, kind):
+    site.rollout = update(RolloutState.PAUSED)
+    site.restore(kind)
+    assert site.filled
+
+
+@each_kind
+def test_only_a_namespace_waits_for_the_last_machine_of_a_paused_update(site, kind):
+    site.rollout = replace(update(RolloutState.PAUSED), assignments={"worker-2": object()})
+    with pytest.raises(AgentError, match="is running") if kind == "namespace" else nullcontext():
+        site.restore(kind)
+    assert site.is_untouched == (kind == "namespace")
