@@ -378,7 +378,7 @@ The secret store is forged or reverted:
   - unit/builder/site/test_ownership.py::test_a_forged_archive_writes_no_file_outside_the_store
 
 The history is reverted, or a clone is out of date:
-  - integration/test_history_simulation.py::test_the_cluster_only_fast_forwards_and_removes_only_with_consent
+  - integration/test_history_simulation.py::test_the_cluster_only_fast_forwards_and_removes_only_with_approval
   - unit/builder/site/test_history.py::test_an_edited_history_is_refused
   - unit/builder/site/test_ownership.py::test_deleting_the_history_disables_no_guard
 

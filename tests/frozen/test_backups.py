@@ -19,7 +19,7 @@ from nodebake.agent.controller.inventory import title
 from nodebake.agent.etcd import backup_target, backups, database, target_owner, uploads
 from nodebake.agent.host import generations
 from nodebake.agent.host.system import System
-from nodebake.agent.install import cluster_record
+from nodebake.agent.install import generation_record
 from nodebake.agent.kube.client import Api
 from nodebake.agent.kube.client_certificates import Identity, kubernetes_ca
 from nodebake.agent.restore import bundles
@@ -49,7 +49,7 @@ def test_the_backups_have_the_records_of_etcd(sample: Sample, monkeypatch: pytes
         with backups.opened(file) as snapshot:
             assert database.inspect(snapshot) == backups.contents(Path(paths.ETCD_BACKUPS, file.name))
             assert database.installation(snapshot) == sample.machine("worker-1").text(paths.JOINED_CLUSTER)
-            record = cluster_record.in_snapshot(snapshot)
+            record = generation_record.in_snapshot(snapshot)
         if sample.version != "0.3.0":  # the move takes this record from the machines' disks
             assert record.finished and record.finished.generation == generation
             assert record.target and record.target.build.generation == generation

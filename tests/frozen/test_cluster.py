@@ -11,7 +11,7 @@ from nodebake.agent.backup.hold_owner import Owner
 from nodebake.agent.backup_store import bound_claims, series
 from nodebake.agent.backup_store.target_status import TargetStatus
 from nodebake.agent.controller import inventory_configmap, object_record
-from nodebake.agent.controller.charts import ledger, releases
+from nodebake.agent.controller.charts import managed_releases, releases
 from nodebake.agent.controller.charts.records import ReleaseRecords
 from nodebake.agent.controller.charts.release_rollback import ReleaseRollback
 from nodebake.agent.controller.charts.stored_release import Revision, StoredRelease
@@ -73,11 +73,11 @@ def check_objects(sample: Sample, api: Api) -> None:
     applied = object_record.get(api)
     assert applied.entries["ConfigMap default/motd"].path == "/api/v1/namespaces/default/configmaps/motd"
     assert applied.entries["Deployment.apps kube-system/coredns"].is_own and not applied.removed
-    assert ledger.get(api).differing(releases.digests(record.deployed.document)) == []
+    assert managed_releases.get(api).differing(releases.digests(record.deployed.document)) == []
 
 
 def check_release(api: Api) -> None:
-    stored = ledger.get(api)
+    stored = managed_releases.get(api)
     assert (stored.generation, list(stored.releases), list(stored.attempts)) == (2, ["default/web"], ["default/web"])
     records = ReleaseRecords(api, "default", "web")
     values = [Revision.read(records, revision["name"]).content["config"] for revision in records.trusted()]

@@ -15,7 +15,7 @@ from nodebake.builder.credentials.encryption import Key, read_recipients
 from nodebake.builder.site import history, history_file, site_version
 from nodebake.builder.sources.debian.versions import debian_versions
 from nodebake.builder.tasks.prepare import prepare_build
-from nodebake.protocol import descent, paths, receipt
+from nodebake.protocol import ancestry, paths, receipt
 from nodebake.protocol.facts import Topic
 from tests.conftest import copy_project, remove_folder
 from tests.frozen.samples import CLUSTER, Sample
@@ -65,7 +65,7 @@ def check_site(sample: Sample, folder: Path, **options: Key) -> None:
     recorded = history.recorded(build)
 
     assert recorded.lineage.generation.number == 3
-    assert descent.relation(recorded.lineage, running.lineage) == descent.Relation.DESCENDANT
+    assert ancestry.relation(recorded.lineage, running.lineage) == ancestry.Relation.DESCENDANT
     assert recorded.facts[Topic.KEYS].items() >= running.facts[Topic.KEYS].items()
     assert recorded.facts[Topic.MACHINES] == running.facts[Topic.MACHINES]
     assert build.secrets.cluster_id == identity(plane).cluster_id
@@ -99,7 +99,7 @@ def test_the_frozen_control_plane_opens_the_next_update(sample: Sample) -> None:
             files = bundle.node_files(bundle.manifest, "control-1")
     finally:
         remove_folder(host.project.root / "build")
-    assert running and descent.relation(bundle.manifest.lineage, running.lineage) == descent.Relation.DESCENDANT
+    assert running and ancestry.relation(bundle.manifest.lineage, running.lineage) == ancestry.Relation.DESCENDANT
     assert b"message: next" in files[f"{paths.CHARTS}/releases.json"]
     for path in (paths.ETCD_BACKUP_KEY, paths.UPDATE_KEY, paths.SIGNING_PUBLIC_KEY, paths.ENCRYPTION_CONFIGURATION):
         assert files[path] == plane.read(path), path

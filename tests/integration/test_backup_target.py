@@ -23,7 +23,7 @@ from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.generation import Generation
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 from nodebake.protocol.target import Build, ClusterTarget
 from tests.lab.outside import Host
 from tests.support import backup_programs, s3, s3_proxy
@@ -289,7 +289,7 @@ def test_after_an_update_the_timer_lets_the_claims_go_first(
     def confirm_plan() -> int:
         sequence = int(machine.clock.timestamp()) + 1
         target = replace(ClusterTarget.first(Build(Generation(2))), sequence=sequence)
-        generations.remember(machine.system, ClusterRecord(target=target))
+        generations.remember(machine.system, GenerationRecord(target=target))
         return sequence
 
     machine = Machine(tmp_path / "machine", BackupTarget(str(mount)), rclone)

@@ -193,8 +193,8 @@ def test_a_control_plane_of_an_abandoned_cluster_catches_up_even_after_it_has_lo
         call(
             site.peer,
             "from nodebake.agent.restore.control_planes import *;"
-            "from nodebake.protocol.record import ClusterRecord;"
-            "abandon_other_cluster(System(), Index('site', ClusterRecord(), {}, 0), Progress('backup'))",
+            "from nodebake.protocol.generation_record import GenerationRecord;"
+            "abandon_other_cluster(System(), Index('site', GenerationRecord(), {}, 0), Progress('backup'))",
         )
         with starting_api_server(old) as start:
             start.until("has replaced this empty cluster")
@@ -205,7 +205,7 @@ def test_a_control_plane_of_an_abandoned_cluster_catches_up_even_after_it_has_lo
         # etcd refuses this machine once the other members have new CAs.
         refused = "def refuse(*_): raise etcd.EtcdError('refused')"
         catch_up = "CatchUp(System(), identity(System()), lambda: None).reconcile()"
-        call(old, f"exec({refused!r}); cluster_record.synchronize = refuse; {catch_up}")
+        call(old, f"exec({refused!r}); generation_record.synchronize = refuse; {catch_up}")
         assert_is_being_installed(old, bundle)
 
 

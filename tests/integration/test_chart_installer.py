@@ -24,7 +24,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.controller import definitions, inventory, inventory_configmap, object_record
-from nodebake.agent.controller.charts import ledger
+from nodebake.agent.controller.charts import managed_releases
 from nodebake.agent.controller.charts.helm import Helm
 from nodebake.agent.controller.charts.records import HelmError, ReleaseRecords
 from nodebake.agent.controller.charts.releases import HelmRelease
@@ -42,7 +42,7 @@ from nodebake.builder.formats.chart_skeleton import ChartSkeleton
 from nodebake.builder.model.cluster import HelmChart, ManifestFile
 from nodebake.builder.model.resources import RBAC, resource, rule
 from nodebake.protocol import kubeyaml, paths
-from nodebake.protocol.consent import LOSS
+from nodebake.protocol.approvals import LOSS
 from nodebake.protocol.errors import AgentError, UpdateError
 from nodebake.protocol.helm_records import POLICY, REVISION_LABEL
 from nodebake.protocol.rollout import CONFIG_MAP, Phase, Rollout, Trigger
@@ -103,7 +103,7 @@ def started(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 @pytest.fixture
 def stand(started: Stand, monkeypatch: pytest.MonkeyPatch) -> Stand:
     monkeypatch.setattr(removals, "_DELETION_S", 0)
-    for name in (ledger.NAME, object_record.NAME, CONFIG_MAP):
+    for name in (managed_releases.NAME, object_record.NAME, CONFIG_MAP):
         started.control_plane.call("DELETE", CONFIG_MAPS, query={"fieldSelector": f"metadata.name={name}"})
     shutil.rmtree(started.folder / "runtime-control-1", ignore_errors=True)  # as systemd does when the unit ends
     return started
@@ -320,11 +320,11 @@ def test_helm_runs_on_one_control_plane_and_stops_when_it_loses_the_lock(stand: 
     folder = artifact(stand, chart(stand, "lock", package(tmp_path / "a.tgz", WAITING_HOOK), "wait: true"))
     with controller(stand, folder) as first, controller(stand, folder, "control-2") as second:
         eventually(lambda: statuses(stand, "lock") == ["pending-install"], "Helm waits for the hook")
-        renewals = ledger.get(stand.admin).renewals
-        eventually(lambda: ledger.get(stand.admin).renewals > renewals, "the holder has renewed the lock")
+        renewals = managed_releases.get(stand.admin).renewals
+        eventually(lambda: managed_releases.get(stand.admin).renewals > renewals, "the holder has renewed the lock")
         assert len(children(first)) + len(children(second)) == 1
         assert (first.said + second.said).count("installing the Helm release") == 1
-        ledger.put(stand.control_plane, replace(ledger.get(stand.admin), holder="control-3"))
+        managed_releases.put(stand.control_plane, replace(managed_releases.get(stand.admin), holder="control-3"))
         eventually(lambda: not children(first) and not children(second), "Helm is killed", 20)
 
 
@@ -679,7 +679,10 @@ def recreate_claim(stand: Stand, namespace: str) -> None:
 def release_plan(stand: Stand, namespace: str, *, is_upgrade: bool = False) -> str:
     """Return the plan of an update that removes or upgrades the release."""
     title = f"{namespace}/app"
-    ledger.put(stand.control_plane, replace(ledger.get(stand.admin), releases={title: ledger.Outcome("old")}))
+    managed_releases.put(
+        stand.control_plane,
+        replace(managed_releases.get(stand.admin), releases={title: managed_releases.Outcome("old")}),
+    )
     plan = RemovalPlan(stand.admin)
     plan.add_releases(json.dumps({"charts": [[title, "new"]] if is_upgrade else []}).encode())
     return "\n".join(plan.lines)
@@ -846,7 +849,9 @@ def test_permissions_of_discarded_runs_failed_runs_and_hooks_are_named_and_remov
     for extra in ([grant("manual", "bob")], []):  # no record of leftovers has these runs
         archive = package(stand.folder / "manual.tgz", grant("deployed", "bob"), *extra, FAILING_HOOK)
         assert subprocess.run(helm_as(stand, ADMINISTRATOR, "left", "upgrade", "app", str(archive))).returncode
-    ledger.put(stand.control_plane, ledger.Ledger(releases={"left/app": ledger.Outcome()}))
+    managed_releases.put(
+        stand.control_plane, managed_releases.ManagedReleases(releases={"left/app": managed_releases.Outcome()})
+    )
     folder = artifact(stand)
     plan = plan_for(stand, folder)
     assert {name.split()[-1] for name in plan.announced} == {"left/app", "discarded", "failed", "hook", "manual"}
@@ -987,9 +992,9 @@ def test_an_uninstalled_release_is_reported(stand: Stand, tmp_path: Path) -> Non
 
 
 def test_without_a_plan_helm_runs_only_for_the_first_installation(stand: Stand, helm: Helm, tmp_path: Path) -> None:
-    """Somebody else has installed one release, so the ledger has no attempt for it."""
+    """Somebody else has installed one release, so ManagedReleases has no attempt for it."""
     install(helm, "legacy")
-    ledger.put(stand.control_plane, ledger.Ledger())
+    managed_releases.put(stand.control_plane, managed_releases.ManagedReleases())
     stand.control_plane.call("DELETE", f"{CONFIG_MAPS}/nodebake-inventory")
     archive = package(tmp_path / "a.tgz", SECRET)
     with controller(stand, build(stand, chart(stand, "legacy", archive), chart(stand, "founded", archive))) as running:
@@ -1036,7 +1041,10 @@ def test_the_plan_names_the_objects_that_an_upgrade_deletes(stand: Stand, helm: 
     kept = topic("kept", annotations={"helm.sh/resource-policy": "keep"})
     settings = json.dumps(resource("v1", "ConfigMap", "settings"))
     install(helm, "dropped", CLAIM.replace("files", "old"), settings, topic("orders"), topic("stays"), kept)
-    ledger.put(stand.control_plane, replace(ledger.get(stand.admin), releases={"dropped/app": ledger.Outcome("old")}))
+    managed_releases.put(
+        stand.control_plane,
+        replace(managed_releases.get(stand.admin), releases={"dropped/app": managed_releases.Outcome("old")}),
+    )
 
     start = "deleted by the upgrade of the Helm release dropped/app"
     assert deletions(topic("stays")) == [
@@ -1135,9 +1143,9 @@ def test_objects_are_not_moved_to_a_version_that_their_webhook_cannot_know(stand
     live = stand.admin.call("POST", DEFINITIONS, item)
     definitions.wait_until_established(stand.admin, ["widgets.hooked.test"])
     stand.admin.call("POST", "/apis/hooked.test/v1/namespaces/default/widgets", widgets.red_widget("hooked.test/v1"))
-    consent = {f"{LOSS}widgets.hooked.test": live["metadata"]["uid"]}
+    approved = {f"{LOSS}widgets.hooked.test": live["metadata"]["uid"]}
     with pytest.raises(AgentError, match="cannot convert the objects to v2"):
-        definitions.prepare(stand.admin, widgets.definition("hooked.test", v2=widgets.NEW), consent)
+        definitions.prepare(stand.admin, widgets.definition("hooked.test", v2=widgets.NEW), approved)
     assert stand.admin.call("GET", f"{DEFINITIONS}/widgets.hooked.test")["spec"] == live["spec"]
 
 

@@ -18,7 +18,7 @@ from nodebake.agent.backup.hold_owner import Hold, Owner
 from nodebake.agent.backup_store import target_status
 from nodebake.agent.cli import copies, upload
 from nodebake.agent.controller import object_record
-from nodebake.agent.controller.charts import ledger, state
+from nodebake.agent.controller.charts import managed_releases, state
 from nodebake.agent.controller.inventory_configmap import pack
 from nodebake.agent.controller.object_record import AppliedObject, ObjectRecord
 from nodebake.agent.etcd import backup_target, uploads
@@ -132,7 +132,11 @@ def test_deleted_applications_and_unfinished_restores_are_problems(site: Site, m
     secrets = "/api/v1/namespaces/charted/secrets"
     site.plane.control_plane.call("POST", secrets, {"metadata": {"name": "web.v1", "labels": labels}, "data": data})
     monkeypatch.setattr(state, "_target", lambda _: {"charted/web": "digest"})
-    monkeypatch.setattr(ledger, "get", lambda _: ledger.Ledger(releases={"charted/web": ledger.Outcome("digest")}))
+    monkeypatch.setattr(
+        managed_releases,
+        "get",
+        lambda _: managed_releases.ManagedReleases(releases={"charted/web": managed_releases.Outcome("digest")}),
+    )
     entries = {"Deployment.apps plain/web": AppliedObject(deployments[1], "1", "applied")}
     monkeypatch.setattr(object_record, "get", lambda _: ObjectRecord(entries))
     kinds = (Kind.RELEASE, Kind.WORKLOAD, Kind.RESTORE, Kind.CLUSTER)

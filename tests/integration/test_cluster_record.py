@@ -1,4 +1,4 @@
-"""Keep the cluster's record in a real etcd and on the disks of control planes, also across `nodebake recover`."""
+"""Keep the generation record in a real etcd and on the disks of control planes, also across `nodebake recover`."""
 
 import base64
 import json
@@ -13,11 +13,11 @@ from nodebake.agent.etcd.client import NO_SPACE, EtcdError, encode
 from nodebake.agent.host import generations
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
-from nodebake.agent.install import cluster_record
-from nodebake.agent.install.cluster_record import ask_etcd, synchronize
+from nodebake.agent.install import generation_record
+from nodebake.agent.install.generation_record import ask_etcd, synchronize
 from nodebake.protocol import paths
 from nodebake.protocol.generation import Lineage
-from nodebake.protocol.record import ClusterRecord, Finished
+from nodebake.protocol.generation_record import Finished, GenerationRecord
 from nodebake.protocol.rotation import Keys
 from nodebake.protocol.target import ClusterTarget
 from tests.support import samples
@@ -43,7 +43,7 @@ def members(running: Members, monkeypatch: pytest.MonkeyPatch) -> Members:
     running.ready()
     client = running.client("only")
     client.delete("/nodebake/record")
-    monkeypatch.setattr(cluster_record, "etcd", Mock(Etcd=lambda _: client, EtcdError=EtcdError, encode=encode))
+    monkeypatch.setattr(generation_record, "etcd", Mock(Etcd=lambda _: client, EtcdError=EtcdError, encode=encode))
     return running
 
 
@@ -65,7 +65,7 @@ def target_of(system: System, confirmed: ClusterTarget | None = None) -> Cluster
 
 def finish(system: System, number: int) -> Finished:
     finished = Finished(build(number).generation, Keys(), VERSIONS)
-    synchronize(system, change=lambda record: record.merge(ClusterRecord(finished=finished)))
+    synchronize(system, change=lambda record: record.merge(GenerationRecord(finished=finished)))
     return finished
 
 
@@ -89,7 +89,7 @@ def test_an_unchanged_record_is_not_written_again(members: Members, tmp_path: Pa
         for system in systems:
             synchronize(system)
         return ask_etcd(systems[0]).revision, [
-            system.path(paths.CLUSTER_RECORD).stat().st_mtime_ns for system in systems
+            system.path(paths.GENERATION_RECORD).stat().st_mtime_ns for system in systems
         ]
 
     assert versions() == versions()
@@ -101,19 +101,19 @@ def test_the_slower_of_two_writers_reads_again(
     founder = disk(tmp_path, 1)
     outdated = ask_etcd(founder)
     first = target_of(founder)
-    monkeypatch.setattr(cluster_record, "ask_etcd", Mock(side_effect=[outdated, ask_etcd(founder)]))
+    monkeypatch.setattr(generation_record, "ask_etcd", Mock(side_effect=[outdated, ask_etcd(founder)]))
     assert target_of(disk(tmp_path, 2)) == first
 
 
 def test_an_etcd_machine_neither_sets_nor_removes_the_target(members: Members, tmp_path: Path) -> None:
     member = disk(tmp_path, 2, "etcd")
     generations.remember_target(member, target_after("2"))  # as from a content service
-    assert synchronize(member) == ask_etcd(member).record == ClusterRecord(generations.highest(member))
+    assert synchronize(member) == ask_etcd(member).record == GenerationRecord(generations.highest(member))
     first = target_of(disk(tmp_path, 1))
     assert first.build.number == 1
     write_atomic(member.path(paths.GENERATION), disk(tmp_path, 3).path(paths.GENERATION).read_bytes())
     synchronize(member)
-    assert ask_etcd(member).record == ClusterRecord(generations.highest(member), first)
+    assert ask_etcd(member).record == GenerationRecord(generations.highest(member), first)
 
 
 def test_a_finished_round_returns_only_from_a_disk_that_has_had_it(members: Members, tmp_path: Path) -> None:
@@ -150,7 +150,7 @@ def test_a_full_database_stops_only_changes(members: Members, tmp_path: Path) ->
     client.call("maintenance/alarm", {"action": "ACTIVATE", **alarm})
     try:
         assert synchronize(later).newest == generations.highest(later)
-        assert generations.record(later) == ClusterRecord(generations.highest(founder), first)
+        assert generations.record(later) == GenerationRecord(generations.highest(founder), first)
         with pytest.raises(EtcdError, match="space"):
             finish(later, 2)
         generations.remember_target(later, first.found_in("another etcd cluster"))

@@ -38,13 +38,13 @@ from nodebake.builder.credentials.profiles import CONTENT_CA, PKI, WORKERS
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.files import File
 from nodebake.protocol import paths, update_round
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.errors import AgentError, InstallError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.facts import REVOKED, Topic
 from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.generation_record import GenerationRecord
 from nodebake.protocol.payload import Payload
-from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout
 from nodebake.protocol.rotation import Keys
 from tests.lab.workload import write_image
@@ -116,7 +116,7 @@ def test_a_rejected_worker_learns_whether_it_needs_a_newer_iso(planes: list[Layo
     write_atomic(worker.path(paths.NODE_JSON), '{"node": "worker-1"}')
     write_atomic(worker.path(paths.API_SERVERS), f"off {planes[1].node.address}\non {planes[0].node.address}\n")
     head = Head(Lineage(Generation(7)), {REVOKED: {"worker-1": "oldone"}})
-    write_atomic(planes[0].path(paths.CLUSTER_RECORD), ClusterRecord(head).to_json())
+    write_atomic(planes[0].path(paths.GENERATION_RECORD), GenerationRecord(head).to_json())
     try:
         for token_id, authority, message in (
             ("newone", CONTENT_CA, "sudo nodebake admit worker-1"),
@@ -127,11 +127,11 @@ def test_a_rejected_worker_learns_whether_it_needs_a_newer_iso(planes: list[Layo
             write_atomic(worker.path(CONTENT_CA), planes[0].path(authority).read_bytes())
             assert message in rejected_token.explain(worker)
         denial = Head(head.lineage, {Topic.MACHINES: {"worker-1": "worker, denied\tdigest"}})
-        write_atomic(planes[0].path(paths.CLUSTER_RECORD), ClusterRecord(denial).to_json())
+        write_atomic(planes[0].path(paths.GENERATION_RECORD), GenerationRecord(denial).to_json())
         write_atomic(worker.path(CONTENT_CA), planes[0].path(CONTENT_CA).read_bytes())
         assert "needs a newer ISO: the cluster file lists worker-1 as denied" in rejected_token.explain(worker)
     finally:
-        planes[0].path(paths.CLUSTER_RECORD).unlink()
+        planes[0].path(paths.GENERATION_RECORD).unlink()
 
 
 def test_a_control_plane_tells_its_peers_its_key_round(planes: list[Layout]) -> None:
@@ -421,7 +421,7 @@ def test_a_lost_payload_does_not_block_an_update_that_does_not_bring_it(
         offered = stored_bundles._blobs(Mock(digests=set(blobs), included=[]), root)
         root.call("PUT", "/entries/update/offered", offered)
         monkeypatch.setattr(catch_up, "local_client", lambda seconds: root)
-        monkeypatch.setattr(catch_up, "cluster_record", Mock())
+        monkeypatch.setattr(catch_up, "generation_record", Mock())
         catch_up.record_finished(Mock(), kept, Mock(digests=set(blobs)))
     assert offered == [kept]
 

@@ -47,7 +47,7 @@ from nodebake.agent.kube.informer import Informer
 from nodebake.agent.kube.resources import CONFIG_MAPS, NODES
 from nodebake.builder.credentials import store
 from nodebake.builder.model.cluster import Cluster, LocalVolume, ManifestFile
-from nodebake.protocol.descent import REPAIR
+from nodebake.protocol.ancestry import REPAIR
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.facts import REVOKED, Facts
 from nodebake.protocol.generation import Generation, Lineage

@@ -34,9 +34,9 @@ from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Cluster, Node, User
 from nodebake.builder.render import overlays
 from nodebake.protocol import paths
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.facts import LOGINS, login_ids
-from nodebake.protocol.record import ClusterRecord, Finished
+from nodebake.protocol.generation_record import Finished, GenerationRecord
 from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.target import Build, ClusterTarget
 from tests.support import artifacts, samples
@@ -107,7 +107,7 @@ class Site:
             4: Media(folder, smaller, new, child(NEWEST, 4), "c", "alice"),
         }
         head = Head(NEWEST.lineage, {LOGINS: login_ids("alice", [samples.SSH_KEY], None)})
-        generations.remember(System(self.plane.root), ClusterRecord(head))
+        generations.remember(System(self.plane.root), GenerationRecord(head))
         self.rollout = Rollout("", 0, 0, 10, 60, state=RolloutState.UPDATING)
 
     def confirm(self, *numbers: int) -> None:
@@ -206,7 +206,7 @@ def site(module_path: Path) -> Iterator[Site]:
 def server(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Server:
     server = Server(tmp_path / "machine", site)
     without_host(monkeypatch)
-    for name in ("identity_check", "descent_check", "preflight", "network", "network_checks", "etcd_space", "cleanup"):
+    for name in ("identity_check", "ancestry_check", "preflight", "network", "network_checks", "etcd_space", "cleanup"):
         monkeypatch.setattr(main, name, MagicMock(etcd_data_owner=lambda _: "owner"))
     replacements = {
         "cli.main.signal": Mock(),  # preparations run in another thread
@@ -215,7 +215,7 @@ def server(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Serve
         "install.main.share_payloads": Mock(),
         "install.main._prepare_system": server.apply_accounts,
         "install.accounts.apply": server.apply_accounts,
-        "install.cluster_record.ask_etcd": Mock(side_effect=ConnectionRefusedError),
+        "install.generation_record.ask_etcd": Mock(side_effect=ConnectionRefusedError),
         "install.entry.run": lambda command, **_: CommandResult("", cli.main(command[1:])),
         "install.transient_unit.run_in_unit": lambda system, command, title, **_: cli.main(command[1:]),
         "status.health.find_problems": lambda system: [],
@@ -300,7 +300,7 @@ def test_a_control_plane_keeps_the_credentials_that_it_has_prepared(site: Site, 
     site.confirm(2, 3, 2)
     assert server.report().is_optional
     for _ in range(2):
-        catch_up.record_installation(server.system, ClusterRecord(finished=Finished(REKEYED.generation, Mock(), {})))
+        catch_up.record_installation(server.system, GenerationRecord(finished=Finished(REKEYED.generation, Mock(), {})))
     server.take_turn()
     server.assert_has(software=2, credentials=3)
 

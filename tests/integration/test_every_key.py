@@ -17,7 +17,7 @@ from nodebake.builder.model.history import History
 from nodebake.builder.site import facts
 from nodebake.builder.site.last_build import LastBuild
 from nodebake.builder.util.errors import BakeErrors
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 from tests.support import charts, company_ca, samples
 from tests.support.build_host import NOW, Host
 from tests.support.certificates import private_ca

@@ -189,5 +189,5 @@ def test_the_plan_names_bare_pods_and_counts_those_with_empty_dirs(
     ]
     monkeypatch.setattr(node_plan, "_MAX_PODS", 1)
     assert node_plan.describe(System(), roles, cluster.reports)[0].endswith("again: default/bare and 1 more")
-    monkeypatch.setattr(node_plan, "_SURVEY_S", -1)
+    monkeypatch.setattr(node_plan, "_POD_SEARCH_S", -1)
     assert node_plan.describe(System(), roles, cluster.reports)[0].endswith("s: worker-1, worker-2")

@@ -24,7 +24,7 @@ from nodebake.builder.credentials.profiles import admin_owner
 from nodebake.builder.model.files import File
 from nodebake.builder.render import overlays
 from nodebake.protocol import facts, paths
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.facts import REVOKED, Topic
 from tests.support import artifacts, samples
 from tests.support.content import serving
@@ -40,7 +40,8 @@ from pathlib import Path
 from unittest.mock import MagicMock
 from nodebake.agent.host import generations
 from nodebake.agent.host.system import System
-from nodebake.agent.install import cluster_record, descent_check
+from nodebake.agent.install import generation_record
+from nodebake.agent.install import ancestry_check
 from nodebake.agent.update.machine import behind
 from nodebake.agent.update.command import commit, main as command, review
 sys.excepthook = lambda kind, error, traceback: print(kind.__name__, error)
@@ -113,7 +114,7 @@ def run(machine: Layout, code: str, answer: str = "") -> str:
 
 
 def synchronize(machine: Layout) -> str:
-    return run(machine, "print(cluster_record.synchronize(System()).newest.generation)").strip()
+    return run(machine, "print(generation_record.synchronize(System()).newest.generation)").strip()
 
 
 def assert_waits(machine: Layout, reason: str) -> None:
@@ -178,7 +179,7 @@ def site(binaries: Path, module_path: Path) -> Iterator[Site]:
 def test_the_bundle_of_a_stale_clone_is_refused_even_by_a_control_plane_that_is_behind(site: Site) -> None:
     machine = site.plane.machine
     site.first.write(machine)
-    machine.path(paths.CLUSTER_RECORD).unlink()
+    machine.path(paths.GENERATION_RECORD).unlink()
     assert f"doit update after={NEWEST.generation.argument}" in site.fork.update(machine)
     assert "has replaced it" in site.first.update(machine)
     assert not is_admin(site.plane, site.first)
@@ -198,14 +199,14 @@ def test_a_control_plane_with_a_fork_neither_serves_nor_publishes(site: Site) ->
 
 def test_control_planes_judge_the_iso_of_a_new_machine(site: Site) -> None:
     worker = Layout(site.plane.folder / "worker", site.plane.cluster, site.plane.cluster.workers[0])
-    first_boot = "descent_check.check(System(Path('/nonexistent')), System(), is_dry_run=False); print('installs')"
+    first_boot = "ancestry_check.check(System(Path('/nonexistent')), System(), is_dry_run=False); print('installs')"
     site.fork.write(worker)
     assert "it is a fork" in run(worker, first_boot)
     write_atomic(worker.path(paths.NEW_MACHINE), "")
     assert_waits(worker, "it is a fork")
     site.first.write(worker)
     assert run(worker, first_boot) == "installs\n"
-    known_facts = run(worker, "print(cluster_record.find_newest(System()).facts)")
+    known_facts = run(worker, "print(generation_record.find_newest(System()).facts)")
     assert known_facts == "{}\n", "facts are only for control planes"
 
 
@@ -215,7 +216,7 @@ def test_revocations_outlast_old_files_together_with_an_old_backup(site: Site) -
     status = plane.machine.path(paths.CONTROLLER_STATUS)
     digest = hashlib.sha256(plane.machine.path(paths.INVENTORY).read_bytes()).hexdigest()
     eventually(lambda: json.loads(status.read_text())["artifact"] == digest, "the controller has the old files")
-    assert run(plane.machine, "cluster_record.ask_etcd(System()).member.delete('/nodebake/record')") == ""
+    assert run(plane.machine, "generation_record.ask_etcd(System()).member.delete('/nodebake/record')") == ""
     plane.remove(RECORD)
     plane.applied(1)
     assert synchronize(plane.machine) == str(NEWEST.generation)

@@ -18,8 +18,8 @@ from nodebake.builder.credentials import encryption, store
 from nodebake.builder.site import history, receipts
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol import descent
-from nodebake.protocol.descent import Head
+from nodebake.protocol import ancestry
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.facts import Topic
 from tests.support import runbook
 from tests.support.build_host import FILE, NOW, Host, lock_openssl
@@ -104,7 +104,7 @@ def test_a_shipped_build_is_continued(site: Site, habit: str) -> None:
     installed = site.build(TRIAL)
     site.shell(HABITS[habit])
     offered = site.follow(site.remedies()[0])
-    assert descent.bundle_refusal(offered, installed) is None
+    assert ancestry.bundle_refusal(offered, installed) is None
     assert "worker-2" not in offered.facts[Topic.MACHINES]
     site.shell(COMMIT)
     assert site.follow(runbook.steps("undo-a-build")[0].commands) == offered
@@ -116,7 +116,7 @@ def test_a_trial_is_discarded(site: Site, habit: str) -> None:
     trial = site.build(TRIAL)
     site.shell(HABITS[habit])
     offered = site.follow(site.remedies()[1])
-    assert descent.bundle_refusal(offered, installed) is None and not offered.includes(trial.lineage)
+    assert ancestry.bundle_refusal(offered, installed) is None and not offered.includes(trial.lineage)
     assert site.build() == offered
     site.shell(f"{COMMIT}; rm -rf ../old; {CLONE}")
     assert site.build() == offered
@@ -155,7 +155,7 @@ def test_the_remedy_for_two_reverts_restores_the_newest_history_and_lock_file(si
         installed = site.build(text)
         site.shell(COMMIT)
     site.shell(f"git revert --no-edit HEAD HEAD~; {CLONE}")
-    assert descent.bundle_refusal(site.follow(site.remedies()[0]), installed) is None
+    assert ancestry.bundle_refusal(site.follow(site.remedies()[0]), installed) is None
 
 
 @pytest.mark.parametrize("site", ["committed"], indirect=True)
@@ -176,8 +176,8 @@ def test_a_mistyped_name_costs_the_token_only_if_it_was_shipped(site: Site, was_
     assert warning.name == "revoked-credentials:worker-1" and "removes worker-1, and revokes" in warning.text
     offered = site.follow(site.remedies(FIRST)[was_shipped])
     assert (offered.facts[Topic.CREDENTIALS] != first.facts[Topic.CREDENTIALS]) == was_shipped
-    assert descent.bundle_refusal(offered, first) is None
-    assert (descent.bundle_refusal(offered, mistyped) is None) == was_shipped, "the cluster has the last word"
+    assert ancestry.bundle_refusal(offered, first) is None
+    assert (ancestry.bundle_refusal(offered, mistyped) is None) == was_shipped, "the cluster has the last word"
     assert site.build() == offered
 
 

@@ -65,8 +65,8 @@ def listed(folder: Path) -> set[str]:
 
 def finish_with(build: Build, *names: str) -> set[str]:
     """End a build that has written these files, and return what it lists."""
-    receipt = handover.receipt(build, [build.paths.folder / name for name in names])
-    handover.write(build, handover.parts_in([receipt]))
+    checksums = handover.checksums(build, [build.paths.folder / name for name in names])
+    handover.write(build, handover.parts_in([checksums]))
     return listed(build.paths.folder)
 
 

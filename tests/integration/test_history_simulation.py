@@ -1,4 +1,4 @@
-"""Two clones, reverts, skipped bundles, rollbacks, reboots and restores break no rule of history and consent."""
+"""Two clones, reverts, skipped bundles, rollbacks, reboots and restores break no rule of history or approval."""
 
 import shutil
 from collections import Counter
@@ -31,7 +31,7 @@ SITUATIONS = {
     "sites",
     [pytest.param(1, marks=pytest.mark.slow), pytest.param(40, marks=[pytest.mark.long, pytest.mark.simulation])],
 )
-def test_the_cluster_only_fast_forwards_and_removes_only_with_consent(
+def test_the_cluster_only_fast_forwards_and_removes_only_with_approval(
     tmp_path: Path, sites: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(inputs, "digest_of_overlays", cache(inputs.digest_of_overlays))  # no event changes them

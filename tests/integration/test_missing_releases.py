@@ -13,7 +13,7 @@ from nodebake.agent.backup import choice
 from nodebake.agent.backup.hold_owner import Owner
 from nodebake.agent.backup.object_collector import Collector
 from nodebake.agent.controller import inventory, inventory_configmap, object_record
-from nodebake.agent.controller.charts import ledger, saved_releases, state
+from nodebake.agent.controller.charts import managed_releases, saved_releases, state
 from nodebake.agent.controller.charts.records import ReleaseRecords, stamp_of
 from nodebake.agent.controller.charts.state import Missing, State
 from nodebake.agent.controller.checkpoint import Checkpoint
@@ -79,7 +79,7 @@ def update(stand: Stand, folder: Path, *, waits_for: str = "") -> None:
     def has_arrived() -> bool:
         obstacle = update_waits_for(stand)
         if waits_for:
-            return waits_for in obstacle and not ledger.get(stand.admin).holder
+            return waits_for in obstacle and not managed_releases.get(stand.admin).holder
         records = [ReleaseRecords(stand.admin, item.namespace, item.name) for item in state.states(stand.admin)]
         return not obstacle and all(stamp_of(last) for release in records for last in release.trusted()[-1:])
 

@@ -41,7 +41,7 @@ from nodebake.builder.render import operator_objects
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.protocol import paths
 from nodebake.protocol.administrators import ADMIN_BINDING
-from nodebake.protocol.consent import RESTORE_STEP
+from nodebake.protocol.approvals import RESTORE_STEP
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.rollout import CONFIG_MAP, Rollout, Trigger
 from nodebake.protocol.rotation import Keys
@@ -477,7 +477,7 @@ def test_the_plan_names_what_a_bundle_removes(plane: Stand, tmp_path: Path, monk
     monkeypatch.setattr(paths, "PROGRAMS", Path(str(shutil.which("age"))).parent)
     credentials = Credentials(*(plane.machine.path(str(path)) for path in astuple(API_SERVER)))
     etcd = Etcd(credentials, f"https://{node.address}:2379")
-    monkeypatch.setattr("nodebake.agent.install.cluster_record.ask_etcd", lambda system: Mock(member=etcd))
+    monkeypatch.setattr("nodebake.agent.install.generation_record.ask_etcd", lambda system: Mock(member=etcd))
     monkeypatch.setattr("nodebake.agent.kube.masters.connect", lambda system: nullcontext(plane.control_plane))
     monkeypatch.setattr(commit, "catch_up", Mock())
     monkeypatch.setattr("nodebake.agent.update.coordinator.removals._DELETION_S", 0)

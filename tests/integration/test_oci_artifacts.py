@@ -27,9 +27,9 @@ from nodebake.builder.sources.oci.pull import registry_of, resolve_tag
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from nodebake.protocol import paths
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 from tests.lab.workload import write_image
 from tests.support import samples, upstream
 from tests.support.build_host import FILE, Host
@@ -147,7 +147,7 @@ def test_nothing_else_becomes_public(publisher: Publisher, plane: Layout, tmp_pa
         anybody.send("GET", f"/v2/{CHART}/manifests/{chart.digest}")
 
 
-@pytest.mark.parametrize("copy", [paths.CLUSTER_RECORD, paths.HIGHEST_GENERATION])
+@pytest.mark.parametrize("copy", [paths.GENERATION_RECORD, paths.HIGHEST_GENERATION])
 def test_a_rollback_publishes_no_private_entry(publisher: Publisher, plane: Layout, tmp_path: Path, copy: str) -> None:
     """An entry that the update has only removed comes back, because the restored objects may need it."""
     entries = f"images: [{{image: {CHART}:1.0.0, public: true}}, {{image: {CHART}:1.1.0, public: true}}]"
@@ -155,7 +155,7 @@ def test_a_rollback_publishes_no_private_entry(publisher: Publisher, plane: Layo
     withdrawn = site(tmp_path, publisher, f"images: [{CHART}:1.1.0]")
     [private] = obtain(withdrawn, "amd64")
     head = Head(Lineage(Generation(7)), facts.built(withdrawn))
-    write_atomic(plane.path(copy), (ClusterRecord(head) if copy == paths.CLUSTER_RECORD else head).to_json())
+    write_atomic(plane.path(copy), (GenerationRecord(head) if copy == paths.GENERATION_RECORD else head).to_json())
     try:
         assert client(plane, "").call("GET", f"/v2/{CHART}/tags/list")["tags"] == ["1.0.0"]
         with pytest.raises(ContentError, match="no public entry"):

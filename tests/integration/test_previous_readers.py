@@ -33,7 +33,7 @@ PREVIOUS_READERS = ROOT / "tests/frozen" / f"readers-of-{PREVIOUS.version}.txt"
 # The readers that record_readers.py does not have to use, by the ends of their names
 NOT_SHARED = (
     "._ENDING_FILE",  # exists only while one command runs
-    ".TARGET",  # is read as a part of the cluster's record and of the rollout
+    ".TARGET",  # is read as a part of the generation record and of the rollout
     "._MANAGED",  # name -> bool, which has no fields
     "._BASELINE",  # title -> number, which has no fields
 )

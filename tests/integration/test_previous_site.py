@@ -11,7 +11,7 @@ import pytest
 
 from nodebake.builder.credentials import encryption
 from nodebake.builder.site import history, site_version
-from nodebake.protocol import descent, facts
+from nodebake.protocol import ancestry, facts
 from nodebake.protocol.facts import Topic
 from nodebake.protocol.rotation import KINDS
 from tests.lab.previous_release import PREVIOUS
@@ -73,7 +73,7 @@ def secrets_in(store: Path) -> dict[Path, bytes]:
 @pytest.mark.parametrize("site", ["plain", "encrypted"])
 def test_a_site_keeps_its_keys_its_cluster_id_and_its_generation_ids(previous: Path, site: str, tmp_path: Path) -> None:
     summary = json.loads((previous / "summary.json").read_text())
-    running = descent.Head.parse(summary["head"])
+    running = ancestry.Head.parse(summary["head"])
     assert running and facts.built_with(running.facts) == PREVIOUS.version
     host = Host(shutil.copytree(previous / site, tmp_path / site, ignore=shutil.ignore_patterns("build")))
     file = host.file("ha.yaml", f"{WITH_WORKER}kubelet: {{maxPods: 90}}\n")
@@ -85,7 +85,7 @@ def test_a_site_keeps_its_keys_its_cluster_id_and_its_generation_ids(previous: P
     assert build.secrets.cluster_id == summary["cluster"]
     assert build.secrets.admin_user("admin") == summary["administrator"]
     assert [list(record.generation) for record in recorded.records[:-1]] == summary["generations"]
-    assert descent.relation(recorded.lineage, running.lineage) == descent.Relation.DESCENDANT
+    assert ancestry.relation(recorded.lineage, running.lineage) == ancestry.Relation.DESCENDANT
     assert recorded.facts[Topic.KEYS].items() >= running.facts[Topic.KEYS].items()
     for topic in (Topic.MACHINES, Topic.CREDENTIALS, facts.REVOKED):
         assert recorded.facts[topic] == running.facts[topic]

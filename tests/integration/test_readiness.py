@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.controller import object_record
-from nodebake.agent.controller.charts import ledger, releases
+from nodebake.agent.controller.charts import managed_releases, releases
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, STRATEGIC_MERGE, ApiError
 from nodebake.agent.kube.resources import NODES
@@ -139,7 +139,9 @@ def install(stand: Stand) -> None:
     artifact = stand.artifact(1, replace(cluster, helm_charts=(shop, replace(vault, is_awaited=False))))
     digests = releases.digests((awaited / "inventory.json").read_bytes())  # opting out upgrades no release
     with stand.daemon(artifact, f"--helm={upstream.helm()}") as controller:
-        controller.until_true(lambda: not ledger.get(stand.admin).differing(digests), "both releases are installed")
+        controller.until_true(
+            lambda: not managed_releases.get(stand.admin).differing(digests), "both releases are installed"
+        )
 
 
 @pytest.fixture
@@ -201,9 +203,9 @@ def test_no_pod_of_the_withdrawn_update_is_left_for_the_returned_data(site: Site
         site.set_image(path, "good:1")
     added = "Deployment.apps default/legacy"
     object_record.modify(site.stand.control_plane, lambda record: replace(record, removed=[added]))
-    consent = {added: object_record.get(api).entries[added].uid}
+    approved = {added: object_record.get(api).entries[added].uid}
 
-    eventually(lambda: not newer_pods.end(api, "default", consent, ()), "the newer pods have ended")
+    eventually(lambda: not newer_pods.end(api, "default", approved, ()), "the newer pods have ended")
 
     assert {name for name, image in images() if image == "good:2"} == {"own"}
     eventually(lambda: {("shop", "good:1"), ("db", "good:1"), ("agent", "good:1")} <= images(), "earlier pods wait")

@@ -21,7 +21,7 @@ from nodebake.agent.backup_store.index import Contents
 from nodebake.agent.cli import parser, restore_namespace
 from nodebake.agent.cli import restore as command
 from nodebake.agent.controller import inventory_configmap, object_record
-from nodebake.agent.controller.charts import ledger, state
+from nodebake.agent.controller.charts import managed_releases, state
 from nodebake.agent.controller.charts.records import ReleaseRecords, stamp_of
 from nodebake.agent.etcd import backup_target, backups, uploads
 from nodebake.agent.kube import masters
@@ -215,7 +215,7 @@ def update(site: Site) -> None:
 
     def is_stamped(entry: HelmChart) -> bool:
         revisions = ReleaseRecords(stand.admin, entry.namespace, "app").trusted()
-        return bool(revisions and stamp_of(revisions[-1])) and not ledger.get(stand.admin).holder
+        return bool(revisions and stamp_of(revisions[-1])) and not managed_releases.get(stand.admin).holder
 
     with controller(stand, folder) as running:
         stand.applied(sequence)

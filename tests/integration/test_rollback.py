@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.controller import inventory_configmap, object_record, object_rollback
-from nodebake.agent.controller.charts import ledger
+from nodebake.agent.controller.charts import managed_releases
 from nodebake.agent.controller.charts.helm import Helm
 from nodebake.agent.controller.charts.stored_release import named_objects
 from nodebake.agent.controller.checkpoint import LABEL, Checkpoint, Kind
@@ -145,7 +145,7 @@ def started(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 @pytest.fixture
 def site(started: Stand, monkeypatch: pytest.MonkeyPatch) -> Site:
     stand = started
-    for name in (ledger.NAME, object_record.NAME, CONFIG_MAP):
+    for name in (managed_releases.NAME, object_record.NAME, CONFIG_MAP):
         stand.control_plane.call("DELETE", CONFIG_MAPS, query={"fieldSelector": f"metadata.name={name}"})
     helm = Helm(upstream.helm(), stand.server, stand.authority, stand.folder, stand.control_plane, lambda: None)
     monkeypatch.setattr(removals, "_DELETION_S", 0)
@@ -551,7 +551,7 @@ def test_a_release_that_an_update_has_adopted_is_not_uninstalled(site: Site) -> 
     site.ship(second)
     assert site.secret("adopted", "app") == {"word": "new"}
     site.roll_back()
-    assert site.secret("adopted", "app") == {"word": "old"} and not ledger.get(site.stand.admin).releases
+    assert site.secret("adopted", "app") == {"word": "old"} and not managed_releases.get(site.stand.admin).releases
 
 
 def test_objects_that_have_moved_into_releases_return_to_the_cluster_file(site: Site) -> None:

@@ -27,7 +27,7 @@ from nodebake.builder.tasks.steps.admin import AdminFiles
 from nodebake.builder.util.progress import Lines
 from nodebake.protocol import facts, paths
 from nodebake.protocol.administrators import ADMIN_BINDING
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 from nodebake.protocol.rotation import CA, ENCRYPTION, KINDS, SERVICE_ACCOUNT
 from tests.support import samples
 from tests.support.generations import NEWEST
@@ -101,13 +101,13 @@ class Site:
         topics[facts.Topic.ADMINISTRATORS] = dict.fromkeys(build.cluster.admins, "")
         topics[facts.REVOKED] = facts.revoked_after(fingerprints.of(self.stand.cluster, self.stand.secrets), topics)
         write_atomic(
-            self.stand.machine.path(paths.CLUSTER_RECORD), ClusterRecord(replace(NEWEST, facts=topics)).to_json()
+            self.stand.machine.path(paths.GENERATION_RECORD), GenerationRecord(replace(NEWEST, facts=topics)).to_json()
         )
 
     def reset(self) -> Path:
         """Return to the state before any update, and return the kubeconfig of that time."""
         stand = self.stand
-        stand.machine.path(paths.CLUSTER_RECORD).unlink(missing_ok=True)
+        stand.machine.path(paths.GENERATION_RECORD).unlink(missing_ok=True)
         subject = {"kind": "User", "name": stand.secrets.admin_user("admin")}
         stand.admin.call("PATCH", BINDING, {"subjects": [subject]}, kind=MERGE)
         self.serve(stand.secrets)

@@ -28,7 +28,7 @@ from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 from nodebake.protocol.rotation import Keys
 from nodebake.protocol.target import Build, ClusterTarget
 from tests.lab.workload import write_image
@@ -77,7 +77,7 @@ class Site:
         for entry in (STARTED, FINISHED):
             self.lost.call("PUT", f"/entries/{entry}", list(blobs))
         target = replace(ClusterTarget.first(Build(manifest.generation)), sequence=number)
-        generations.remember(system, ClusterRecord(target=target))
+        generations.remember(system, GenerationRecord(target=target))
         self.upload(system)
         return set(blobs)
 

@@ -199,7 +199,7 @@ def test_the_list_drops_the_blobs_of_a_replaced_bundle_although_another_site_nee
     expected = {bundle, *files_of(bundle)}
     assert {file.resolve() for file in handover.current_files(north)} == expected
     write_atomic(north.paths.report, "")
-    listed = handover.write(north, handover.parts_in([handover.receipt(north, [north.paths.report])]))
+    listed = handover.write(north, handover.parts_in([handover.checksums(north, [north.paths.report])]))
     assert {(north.paths.folder / name).resolve() for name in listed} == {*expected, north.paths.report}
 
 
@@ -303,12 +303,12 @@ def test_an_iso_above_the_limit_fails_a_build_but_no_update(tmp_path: Path, monk
     iso = build.paths.seed(build.cluster.nodes[0])
     write_atomic(iso, CONTENT)
     with pytest.raises(BakeError, match=r"(?s)ha.yaml:7:.*control-1.iso.*media.type: thin.*to 4M"):
-        main.finish(build, ["node"], [handover.receipt(build, [iso])])
+        main.finish(build, ["node"], [handover.checksums(build, [iso])])
     assert not build.paths.checksums[0].exists()
-    main.finish(build, ["update"], [handover.receipt(build, [iso, build.paths.listed(write_bundle(build))])])
+    main.finish(build, ["update"], [handover.checksums(build, [iso, build.paths.listed(write_bundle(build))])])
     assert iso.name in build.paths.checksums[0].read_text()
     handover.check_sizes(
-        limited(tmp_path, "4M"), handover.parts_in([handover.receipt(build, [iso])]), isos_must_fit=True
+        limited(tmp_path, "4M"), handover.parts_in([handover.checksums(build, [iso])]), isos_must_fit=True
     )
 
 

@@ -36,7 +36,7 @@ def write_bundle(build: Build, *contents: bytes) -> Path:
         patch.setattr(update, "built_os", lambda *_: None)
         patch.setattr("nodebake.builder.site.last_build.record", lambda *_: None)
         step.run(None)
-    main.finish(build, ["update"], [handover.receipt(build, step.deliverables(None))])
+    main.finish(build, ["update"], [handover.checksums(build, step.deliverables(None))])
     return last_bundle(build.paths.folder)
 
 

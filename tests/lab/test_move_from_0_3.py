@@ -13,7 +13,7 @@ from pathlib import Path
 from nodebake.agent.controller.server_side_apply import revision_of
 from nodebake.protocol import paths
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 from nodebake.protocol.versions import NODEBAKE_VERSION
 from tests.lab import bank, checks, workload
 from tests.lab.lab import Lab
@@ -215,7 +215,7 @@ def finish_the_move(site: Site) -> None:
     assert checks.get(lab, "widget", "one")["spec"] == widgets.red_widget()["spec"]
     assert revision_of(checks.get(lab, "crd", "widgets.shop.test")["metadata"]), "Nodebake now applies the definition"
     on_workstation(lab, "kubectl --kubeconfig=old-admin.conf get secret kept")
-    newest = ClusterRecord.parse(site.plane.read(paths.CLUSTER_RECORD)).newest
+    newest = GenerationRecord.parse(site.plane.read(paths.GENERATION_RECORD)).newest
     assert newest and newest.generation.number == 3 and newest.lineage.ancestors == site.generation_ids
     use_the_empty_disk(lab)
 

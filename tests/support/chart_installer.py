@@ -9,7 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
-from nodebake.agent.controller import stored_consent
+from nodebake.agent.controller import stored_approvals
 from nodebake.agent.kube.client import Api
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.update.command.removal_plan import RemovalPlan
@@ -79,13 +79,13 @@ def build_of(folder: Path) -> Build:
 
 
 def stored_rollout(stand: Stand) -> Rollout:
-    rollout = stored_consent.rollout(stand.admin)
+    rollout = stored_approvals.rollout(stand.admin)
     assert rollout
     return rollout
 
 
 def carry_out(stand: Stand, plan: RemovalPlan) -> dict[str, str]:
-    """Take the running rollout through its last step with a plan's consent. Return what still exists."""
+    """Take the running rollout through its last step with a plan's approvals. Return what still exists."""
     rollout = transitions.confirm(stored_rollout(stand), plan.announced, plan.revision)
     work = removals.run(stand.control_plane, store(stand, rollout, Trigger.DONE, Trigger.DONE))
     try:

@@ -214,7 +214,7 @@ class World:
             ending=machine.ending,
         )
 
-    def survey(self, machine: Machine) -> tuple[MemberState, dict[str, Answer]]:
+    def ask_all(self, machine: Machine) -> tuple[MemberState, dict[str, Answer]]:
         local = self.state(machine)
         answers: dict[str, Answer] = {}
         urls = local.known_urls
@@ -232,7 +232,7 @@ class World:
         return local, answers
 
     def decide(self, machine: Machine) -> None:
-        local, answers = self.survey(machine)
+        local, answers = self.ask_all(machine)
         step = decide(local, answers)
         if isinstance(step, Start) and step.token and not step.record.origin.is_recovered:
             founders = [self.machines[url] for url in step.members.values()]
@@ -455,7 +455,7 @@ class World:
         """Run `nodebake recover`, and agree. A careless operator chooses any candidate."""
         if not machine.is_on or machine.ending or machine.plan:
             return
-        local, answers = self.survey(machine)
+        local, answers = self.ask_all(machine)
         machines = [local, *answering(answers)]
         candidates = self.candidates(machines)
         empty = Candidate(CandidateKind.EMPTY, machine.name, "empty")
@@ -479,7 +479,7 @@ class World:
             if self.replicate(machine) or machine.folder.record.conflict:
                 machine.ending = {}
             return
-        local, answers = self.survey(machine)
+        local, answers = self.ask_all(machine)
         machines = [local, *answering(answers)]
         if not plan.is_decided(machines):
             return

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from nodebake.protocol import facts
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.facts import REVOKED, Topic
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.target import Build, ClusterTarget

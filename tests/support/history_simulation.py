@@ -21,8 +21,8 @@ from nodebake.builder.commands import main
 from nodebake.builder.credentials import encryption
 from nodebake.builder.site import history
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol import consent, descent
-from nodebake.protocol.descent import Head
+from nodebake.protocol import ancestry, approvals
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.rollout import TRANSITIONS, Rollout, RolloutState, Trigger
 from nodebake.protocol.target import Build, ClusterTarget
@@ -199,19 +199,19 @@ class Site:
             return
         clone.source = replace(clone.source, adopted=clone.source.adopted | {self._newest.id})
         media = self._publish(clone, after=self._head().generation)
-        error = descent.bundle_refusal(media.head, self._head(), self._newest.id)
+        error = ancestry.bundle_refusal(media.head, self._head(), self._newest.id)
         if media.credentials & self._revoked:
             assert "doit rekey" in str(error), "a revoked credential stays refused"
             self.outcomes["revoked credential"] += 1
         if error:
             clone.rekey(str(error).partition("doit rekey ")[2].partition(" &&")[0].split())
             media = self._publish(clone)
-        assert descent.bundle_refusal(media.head, self._head(), self._newest.id) is None
+        assert ancestry.bundle_refusal(media.head, self._head(), self._newest.id) is None
 
     def carry_a_bundle(self) -> None:
         media = self._random.choice(self._random.choice([self._media, self._media[-2:], self._media[-1:]]))
         types_id = self._random.random() < 0.7
-        error = descent.bundle_refusal(media.head, self._head(), self._newest.id if types_id else "")
+        error = ancestry.bundle_refusal(media.head, self._head(), self._newest.id if types_id else "")
         descends = self._newest.id in media.source.seen
         adopts = not descends and self._newest.id in media.source.adopted
         if not descends and not (adopts and types_id):
@@ -230,7 +230,7 @@ class Site:
 
     def install_an_iso(self) -> None:
         media = self._random.choice(self._media)
-        error = descent.artifact_refusal(media.head, self._head(), None)
+        error = ancestry.artifact_refusal(media.head, self._head(), None)
         if media.id in self._line:
             assert error is None, "a machine with an ancestor is only behind"
         elif self._newest.id not in media.source.seen:
@@ -274,7 +274,7 @@ class Site:
     def restore(self) -> None:
         self.outcomes["restore of an older generation"] += self._backup.head != self._disk
         self._etcd = self._backup
-        self._revision += consent.RESTORE_STEP
+        self._revision += approvals.RESTORE_STEP
         self._confirmed = frozenset()
 
     def _publish(self, clone: Clone, **arguments: Any) -> Media:
@@ -283,12 +283,12 @@ class Site:
         return self._media[-1]
 
     def _head(self) -> Head:
-        head = descent.combine([self._etcd.head, self._disk])
+        head = ancestry.combine([self._etcd.head, self._disk])
         assert head
         return head
 
     def _check_plan(self, media: Media) -> None:
-        plan = "\n".join(descent.describe(media.head, self._head()))
+        plan = "\n".join(ancestry.describe(media.head, self._head()))
         for name in media.source.people ^ self._newest.source.people:
             assert f"{name}-login" in plan and "administrators" in plan
         if media.source.payload in media.omitted:
@@ -335,7 +335,7 @@ class Site:
         return dict.fromkeys(self._etcd.objects - self._wanted().source.objects, "uid")
 
     def _prune(self) -> None:
-        removed = set(consent.allowed(self._etcd.rollout, self._revision, self._pending()))
+        removed = set(approvals.allowed(self._etcd.rollout, self._revision, self._pending()))
         assert removed <= self._confirmed, "only the last confirmed plan removes, and not after abort or restore"
         self.outcomes["removal"] += len(removed)
         self._etcd = replace(self._etcd, objects=self._etcd.objects - removed)

@@ -46,7 +46,7 @@ from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.render import overlays
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.types import Json
 from tests.support.layout import IMAGES, Layout, Running
@@ -112,7 +112,7 @@ def bake(
             path = folder / file.path.removeprefix("/etc/nodebake/")
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(file.source.read_bytes() if file.source else file.data or b"")
-    record = ClusterRecord(target=ClusterTarget.first(Build(Generation(generation))))
+    record = GenerationRecord(target=ClusterTarget.first(Build(Generation(generation))))
     (folder / "target.json").write_text(record.to_json())
     return folder
 

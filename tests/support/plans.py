@@ -18,7 +18,7 @@ from nodebake.agent.update.command import control
 from nodebake.agent.update.command import main as command
 from nodebake.builder.formats.archive import Blob
 from nodebake.protocol import paths, update_round
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.facts import Facts
 from nodebake.protocol.rollout import MachineReport, Phase, RolloutState
 from nodebake.protocol.rotation import Keys
@@ -117,7 +117,7 @@ class Site:
     def _replace_services(self) -> None:
         replacements = {
             "etcd.client.Etcd": Mock(return_value=Mock(call=self._call_etcd)),
-            "install.cluster_record._ask_control_planes": lambda system: [],
+            "install.generation_record._ask_control_planes": lambda system: [],
             "update.command.control.time": Mock(),
             "update.command.data_rollback.masters": MagicMock(),
             "update.command.data_rollback.Checkpoint": self._checkpoint,
@@ -134,7 +134,7 @@ class Site:
             "update.command.removal_plan.create": Mock(return_value=self.objects),
             "update.command.stored_bundles.verify_manifest": lambda system, blob: update_round.parse(blob),
             "update.command.volume_plan.masters": MagicMock(),
-            "update.command.volume_plan.survey.read": lambda api, has_target: self.claims,
+            "update.command.volume_plan.bound_claims.read": lambda api, has_target: self.claims,
             "update.command.volume_plan.Checkpoint": self._checkpoint,
             "update.coordinator.main.verify_manifest": lambda system, blob: update_round.parse(blob),
             "update.progress.follow": lambda system, rollout: rollout.is_running,

@@ -21,13 +21,21 @@ from nodebake.agent.backup_store.target_status import TargetStatus
 from nodebake.agent.content import index as content_index
 from nodebake.agent.content.node_users import NodeUsers
 from nodebake.agent.controller import inventory, inventory_configmap, object_record
-from nodebake.agent.controller.charts import ledger, release_rollback, releases
+from nodebake.agent.controller.charts import managed_releases, release_rollback, releases
 from nodebake.agent.controller.checkpoint import Checkpoint, Kind
 from nodebake.agent.etcd import backups, database, uploads
 from nodebake.agent.etcd.member import data, peers, recover, roster
 from nodebake.agent.host import data_disks, generations, identity
 from nodebake.agent.host.system import System
-from nodebake.agent.install import accounts, changes, cluster_record, entry, machine_settings, removed_logins, rollback
+from nodebake.agent.install import (
+    accounts,
+    changes,
+    entry,
+    generation_record,
+    machine_settings,
+    removed_logins,
+    rollback,
+)
 from nodebake.agent.kube.client import ApiError
 from nodebake.agent.kube.resources import VOLUMES
 from nodebake.agent.restore import interim
@@ -41,8 +49,8 @@ from nodebake.agent.volume_service import set_aside_expiry
 from nodebake.agent.volumes import set_aside_list, swap, verified_copies
 from nodebake.agent.volumes.directory import Directory
 from nodebake.protocol import image_catalog, paths, rotation, update_round, versions
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.choices import Choices
-from nodebake.protocol.descent import Head
 from nodebake.protocol.findings import Findings
 from nodebake.protocol.generation import Generation
 from nodebake.protocol.installer_settings import Settings
@@ -164,7 +172,7 @@ def _etcd(system: System) -> dict[str, Any]:
         with patch.object(database, "_key_value", lambda _: about), patch.object(database, "revision", lambda _: 1):
             contents = database.inspect(system.path("about"))
     return {
-        "record in etcd": cluster_record._decode(base64.b64decode(system.read("etcd record"))),
+        "record in etcd": generation_record._decode(base64.b64decode(system.read("etcd record"))),
         "about": [contents.cluster, contents.kubernetes],
         "member record": data.read_record(system.path("member")),
         "member state": _answer(system.read("member state"), peers.parse_state),
@@ -189,7 +197,7 @@ def _cluster(system: System, api: Api) -> dict[str, Any]:
         release = release_rollback.ReleaseRollback(api, "a/b", checkpoint.read(Kind.RELEASE)["a/b"])
     return {
         "object record": object_record.get(api),
-        "ledger": ledger.get(api),
+        "ledger": managed_releases.get(api),
         "inventory record": inventory_configmap.get(api),
         "undo: base": checkpoint.base(),
         "undo: build": node_files.saved_objects(checkpoint).objects,

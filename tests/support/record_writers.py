@@ -16,7 +16,7 @@ from nodebake.agent.backup_store.target_status import TargetStatus
 from nodebake.agent.content import index as content_index
 from nodebake.agent.controller import inventory, inventory_configmap, object_record
 from nodebake.agent.controller.apply_report import ApplyReport
-from nodebake.agent.controller.charts import ledger, release_rollback
+from nodebake.agent.controller.charts import managed_releases, release_rollback
 from nodebake.agent.controller.checkpoint import Checkpoint, Kind, _SavedBase
 from nodebake.agent.etcd import backups, database, uploads
 from nodebake.agent.etcd.member import data, heal
@@ -25,7 +25,7 @@ from nodebake.agent.etcd.member.state import MemberRecord, MemberState
 from nodebake.agent.host import generations
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
-from nodebake.agent.install import changes, cluster_record, removed_logins, site_address
+from nodebake.agent.install import changes, generation_record, removed_logins, site_address
 from nodebake.agent.restore import interim
 from nodebake.agent.restore.bundles import Index
 from nodebake.agent.restore.progress import Progress
@@ -39,15 +39,15 @@ from nodebake.agent.volumes.directory import Directory
 from nodebake.agent.volumes.set_aside import Entry
 from nodebake.builder.model.files import File
 from nodebake.protocol import paths
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.choices import Choices
-from nodebake.protocol.descent import Head
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.findings import Findings
+from nodebake.protocol.generation_record import GenerationRecord
 from nodebake.protocol.image_catalog import Catalog
 from nodebake.protocol.installer_settings import Settings
 from nodebake.protocol.manifest import Part
 from nodebake.protocol.receipt import Receipt
-from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import MachineReport, Rollout
 from nodebake.protocol.target import Position
@@ -100,7 +100,7 @@ class Writer:
 
     def _generations(self) -> None:
         head = generations.of_node_files(self._system)
-        self._write(paths.CLUSTER_RECORD, self._new(ClusterRecord, "cluster record").to_json())
+        self._write(paths.GENERATION_RECORD, self._new(GenerationRecord, "cluster record").to_json())
         self._write(paths.HIGHEST_GENERATION, self._new(Head, "highest generation").to_json())
         self._write(paths.FINISHED_GENERATION, self._new(Head, "finished generation").to_json())
         self._write(
@@ -148,7 +148,7 @@ class Writer:
 
     def _etcd(self) -> None:
         member = Mock()
-        cluster_record._swap(Mock(member=member), self._new(ClusterRecord, "record in etcd"))
+        generation_record._swap(Mock(member=member), self._new(GenerationRecord, "record in etcd"))
         self._write("etcd record", member.call.call_args.args[1]["success"][0]["request_put"]["value"])
         with patch("nodebake.protocol.versions.installed", lambda: {"kubernetes": "v1.37.1"}):
             heal._describe_cluster(member, Mock(cluster="cluster"))
@@ -165,11 +165,13 @@ class Writer:
         entries = example(dict[str, object_record.AppliedObject], 2 * self._seed)
         record = self._new(object_record.ObjectRecord, "object record", entries=entries, removed=[min(entries)])
         object_record.modify(api, lambda _: record)
-        outcomes = self._new(dict[str, ledger.Outcome])
-        attempts = dict.fromkeys(outcomes, self._new(ledger.Attempt))
-        hooks = dict.fromkeys(outcomes, self._new(ledger.HookRun))
-        helm = self._new(ledger.Ledger, releases=outcomes, attempts=attempts, hooks=hooks, version=None)
-        self.written["ledger"] = ledger.put(api, helm)
+        outcomes = self._new(dict[str, managed_releases.Outcome])
+        attempts = dict.fromkeys(outcomes, self._new(managed_releases.Attempt))
+        hooks = dict.fromkeys(outcomes, self._new(managed_releases.HookRun))
+        helm = self._new(
+            managed_releases.ManagedReleases, releases=outcomes, attempts=attempts, hooks=hooks, version=None
+        )
+        self.written["ledger"] = managed_releases.put(api, helm)
         listed = inventory.parse(self._system.read(paths.INVENTORY))
         deployed = inventory.parse(listed.document + b" ")
         stored = inventory_configmap.InventoryRecord(listed, True, self._new(dict[str, str]), "1", deployed, self._seed)

@@ -11,7 +11,7 @@ from nodebake.agent.kube.resources import CONFIG_MAPS
 from nodebake.agent.update.command.removal_plan import RemovalPlan
 from nodebake.agent.update.coordinator import removals, transitions
 from nodebake.protocol.generation import Generation
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 from nodebake.protocol.rollout import CONFIG_MAP, Rollout, Trigger
 from nodebake.protocol.target import Build, ClusterTarget
 from tests.support.plane import Stand
@@ -38,7 +38,7 @@ def confirm_target(stand: Stand, folder: Path, target: ClusterTarget, plan: Remo
     """Start the rollout of a target for the controller that runs with `folder`."""
     started = confirmed(plan or RemovalPlan(stand.admin))
     rollout = store(stand, replace(started, target=target, is_rollback=target.is_rollback))
-    (folder / "target.json").write_text(ClusterRecord(target=target).to_json())
+    (folder / "target.json").write_text(GenerationRecord(target=target).to_json())
     return rollout
 
 

@@ -170,7 +170,7 @@ class Site:
         replacements = {
             "nodebake.agent.cli.restore_claim.System": lambda: self.system,
             "nodebake.agent.controller.charts.hooks.repeated": lambda _: [],
-            "nodebake.agent.controller.stored_consent.rollout": lambda _: self.rollout,
+            "nodebake.agent.controller.stored_approvals.rollout": lambda _: self.rollout,
             "nodebake.agent.etcd.backup_target.attached": lambda _: nullcontext(),
             "nodebake.agent.kube.masters.connect": lambda *_: nullcontext(self.api),
             "nodebake.agent.cli.restore_claim.after_restore": Mock(),

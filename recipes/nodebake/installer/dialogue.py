@@ -1,4 +1,4 @@
-"""Let the operator answer a survey's questions at the console. No question blocks an unattended machine."""
+"""Let the operator answer the hardware check's questions at the console. None blocks an unattended machine."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 from nodebake.installer.console import Console
 from nodebake.installer.disks import Content
-from nodebake.installer.survey import Answer, Purpose, Question, Survey
+from nodebake.installer.hardware_check import Answer, HardwareCheck, Purpose, Question
 from nodebake.protocol.installer_settings import Settings
 from nodebake.protocol.interfaces import Interface
 
@@ -28,15 +28,15 @@ class Dialogue:
             self.answers = {}
         self._settings = settings
 
-    def ask(self, text: str, survey: Survey | None, seconds: float) -> None:
-        """Show a text with the survey's first question. Return after an accepted answer, or after `seconds`."""
-        if not survey or not survey.questions:
+    def ask(self, text: str, check: HardwareCheck | None, seconds: float) -> None:
+        """Show a text with the check's first question. Return after an accepted answer, or after `seconds`."""
+        if not check or not check.questions:
             self._console.show(text, "", seconds)
             return
-        question = survey.questions[0]
-        options: dict[str, Answer] = {Path(disk.path).name: disk for disk in survey.disks}
+        question = check.questions[0]
+        options: dict[str, Answer] = {Path(disk.path).name: disk for disk in check.disks}
         if question.purpose is Purpose.INTERFACE:
-            options = {interface.name: interface for interface in survey.interfaces}
+            options = {interface.name: interface for interface in check.interfaces}
         elif question.purpose is Purpose.MACHINE:
             options = {question.subject: question.subject}
         if self._unconfirmed and self._unconfirmed not in [(question, option) for option in options.values()]:
@@ -49,13 +49,13 @@ class Dialogue:
             name = self._console.show(text, prompt, deadline - time.monotonic()).removeprefix("/dev/")
             if not name:
                 return
-            self._reply = self._consider(survey, name, options.get(name))
+            self._reply = self._consider(check, name, options.get(name))
             if not self._reply:
                 return
 
-    def _consider(self, survey: Survey, name: str, answer: Answer | None) -> str:
+    def _consider(self, check: HardwareCheck, name: str, answer: Answer | None) -> str:
         """Accept an answer and return an empty text, or return the reply."""
-        question = survey.questions[0]
+        question = check.questions[0]
         is_confirmed = self._unconfirmed == (question, answer)
         self._unconfirmed = None
         if answer is None:
@@ -65,7 +65,7 @@ class Dialogue:
             warning = f"Two machines named {name} would damage the cluster.\nIf the old one stays off"
         elif isinstance(answer, Interface):
             warning = "" if answer.has_link else f"{name} has no link.\nTo use it anyway"
-        elif objection := survey.objection(answer):
+        elif objection := check.objection(answer):
             return f"Cannot use {name}: {objection}.\n"
         elif answer.content is not Content.EMPTY:
             warning = f"{answer}: {answer.summary}\nTo DESTROY all data on this disk"

@@ -13,10 +13,10 @@ from nodebake.installer import clock, disks, encryption, firmware, hardware, pas
 from nodebake.installer.console import Console, explain
 from nodebake.installer.dialogue import Dialogue
 from nodebake.installer.disks import Disk, Esp
+from nodebake.installer.hardware_check import Answers, HardwareCheck, Purpose
 from nodebake.installer.machine import Machine
 from nodebake.installer.programs import mounted, reported_as
 from nodebake.installer.seed import Seed
-from nodebake.installer.survey import Answers, Purpose, Survey
 from nodebake.protocol import disk_layout, os_image
 from nodebake.protocol.choices import Choices
 from nodebake.protocol.errors import AgentError
@@ -87,8 +87,8 @@ def _run_steps(console: Console, *, reinstall: bool) -> None:
             plan = _verify(console, plan)
             # A slow controller or switch may have reported a further disk or link during the verification.
             machine, drives = _observe()
-            survey = _survey(machine, drives, plan.seed, dialogue.answers, reinstall=reinstall)
-            if not survey.problems and _plan(plan.seed, plan.drive, survey) == plan:
+            check = _check_hardware(machine, drives, plan.seed, dialogue.answers, reinstall=reinstall)
+            if not check.problems and _plan(plan.seed, plan.drive, check) == plan:
                 _install(console, plan)
                 return
             console.say("  The disks or links have changed since step 1")
@@ -105,7 +105,7 @@ def _wait_for_plan(console: Console, dialogue: Dialogue, mounts: ExitStack, *, r
     while True:
         devices = disks.wait_for_devices(devices)
         systems: list[Disk] = []
-        survey = None
+        check = None
         notes = []
         try:
             machine, drives = _observe()
@@ -115,21 +115,21 @@ def _wait_for_plan(console: Console, dialogue: Dialogue, mounts: ExitStack, *, r
                 verified = seed.read(mounts.enter_context(mounted(drive.path, "iso9660", _MEDIA)))
             console.add_serial_port(verified.settings.kernel_args)
             dialogue.begin(verified.settings)
-            survey = _survey(machine, drives, verified, dialogue.answers, reinstall=reinstall)
-            systems = survey.policy.systems_to_start()
-            notes.append(hardware.listing(machine, drives, survey.policy.exclusion))
+            check = _check_hardware(machine, drives, verified, dialogue.answers, reinstall=reinstall)
+            systems = check.policy.systems_to_start()
+            notes.append(hardware.listing(machine, drives, check.policy.exclusion))
             machine.check_architecture(verified)
-            errors = survey.problems + _machine_problems(machine, verified, survey)
+            errors = check.problems + _machine_problems(machine, verified, check)
             if not errors:
-                return _plan(verified, drive, survey)
+                return _plan(verified, drive, check)
         except AgentError as error:
             errors = [error]
-            survey = None  # no answer helps
+            check = None  # no answer helps
         mounts.close()  # unlocks the drive
         if esps := [disk.esp for disk in systems if disk.esp]:
             # The first refusal stays on the screen for a while, and a slow drive gets a second chance.
             start = first_refusal
-            if survey and survey.questions:
+            if check and check.questions:
                 start = max(first_refusal + _PASS_ON_SECONDS, console.last_input + _ATTENDED_SECONDS)
                 notes.insert(0, f"The other system starts after {_PASS_ON_SECONDS} seconds, unless you press Enter.")
             try:
@@ -139,7 +139,7 @@ def _wait_for_plan(console: Console, dialogue: Dialogue, mounts: ExitStack, *, r
             except AgentError as error:
                 errors.append(error)
         first_refusal = min(first_refusal, time.monotonic())
-        dialogue.ask("\n".join([*map(explain, errors), *notes]), survey, _RETRY_SECONDS)
+        dialogue.ask("\n".join([*map(explain, errors), *notes]), check, _RETRY_SECONDS)
 
 
 def _observe() -> tuple[Machine, list[Disk]]:
@@ -147,32 +147,34 @@ def _observe() -> tuple[Machine, list[Disk]]:
         return Machine.observe(), disks.scan(disks.devices())
 
 
-def _survey(machine: Machine, drives: list[Disk], verified: Seed, answers: Answers, *, reinstall: bool) -> Survey:
+def _check_hardware(
+    machine: Machine, drives: list[Disk], verified: Seed, answers: Answers, *, reinstall: bool
+) -> HardwareCheck:
     """Compare a machine with a seed. `wipe` applies only to the hardware and the time for which it was meant."""
     settings = verified.settings
     identity_problems = machine.identity_problems(verified)
     if identity_problems or machine.wipe_problems(verified):
         settings = settings._replace(rule=settings.rule._replace(wipe=False))
-    survey = Survey(settings, machine.interfaces, drives, answers, reinstall)
-    survey.check_identity(identity_problems, answers)
-    return survey
+    check = HardwareCheck(settings, machine.interfaces, drives, answers, reinstall)
+    check.check_identity(identity_problems, answers)
+    return check
 
 
-def _plan(verified: Seed, drive: Disk, survey: Survey) -> Plan:
-    return Plan(verified, drive, survey.targets, survey.to_erase, survey.choices)
+def _plan(verified: Seed, drive: Disk, check: HardwareCheck) -> Plan:
+    return Plan(verified, drive, check.targets, check.to_erase, check.choices)
 
 
-def _machine_problems(machine: Machine, verified: Seed, survey: Survey) -> list[AgentError]:
+def _machine_problems(machine: Machine, verified: Seed, check: HardwareCheck) -> list[AgentError]:
     """Check memory, clock and TPM, and ask the time servers if the clock is wrong."""
     problems = machine.memory_problems(verified, (_BOOT_FILES / os_image.IMAGE).stat().st_size)
-    wipe_problems = [] if survey.targets or survey.policy.installed else machine.wipe_problems(verified)
-    if survey.policy.systems_to_start() and not survey.targets and not wipe_problems:
+    wipe_problems = [] if check.targets or check.policy.installed else machine.wipe_problems(verified)
+    if check.policy.systems_to_start() and not check.targets and not wipe_problems:
         return problems  # an installed machine must not be asked to renew its ISO
     clock_problems = machine.clock_problems(verified) + wipe_problems
-    has_network = all(question.purpose not in (Purpose.MACHINE, Purpose.INTERFACE) for question in survey.questions)
+    has_network = all(question.purpose not in (Purpose.MACHINE, Purpose.INTERFACE) for question in check.questions)
     try:
         if clock_problems and verified.settings.ntp and has_network:
-            clock.start_synchronizing(verified.settings, survey.choices)
+            clock.start_synchronizing(verified.settings, check.choices)
         if verified.settings.recovery_recipient:
             encryption.check_tpm()
     except AgentError as error:

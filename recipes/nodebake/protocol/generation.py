@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 
 class Generation(NamedTuple):
-    """Number and ID of a desired state. Numbers give an order only within one line: see descent.py.
+    """Number and ID of a desired state. Numbers give an order only within one line: see ancestry.py.
 
     Attributes:
         number: Higher for each later state, and for each later round of a key rotation. Numbers may be skipped.

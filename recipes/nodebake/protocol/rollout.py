@@ -174,7 +174,7 @@ class Rollout:
         keys_finished: Keys.number of the last round that has finished.
         provisional_generation: `generation` from the start of an update until it has finished once, otherwise 0.
         finalized_generation: The last generation in which a control plane was told to end its emulation, or 0.
-        consent: Title -> UID of the removals that the confirmed plan has named. See consent.py.
+        consent: Title -> UID of the removals that the confirmed plan has named. See approvals.py.
         consent_revision: etcd's revision when that plan was made.
         attempt: Increases with `resume`, after which machines that failed try again.
         assignments: Machine name -> step, for the current batch.

@@ -1,6 +1,6 @@
 """The target: the generation that an operator has confirmed last, and that the cluster should run. No I/O.
 
-The cluster's newest generation (descent.py) only moves forward, and decides about ancestry, revocations and members.
+The cluster's newest generation (ancestry.py) only moves forward, and decides about ancestry, revocations and members.
 The target decides about software, settings, objects and Helm releases. Only a confirmed plan moves it, also back.
 """
 
@@ -49,7 +49,7 @@ class Build(NamedTuple):
 
 @dataclass(frozen=True)
 class ClusterTarget:
-    """The target in the cluster's record, and in the rollout that carries it out.
+    """The target in the generation record, and in the rollout that carries it out.
 
     Attributes:
         build: Provides software, settings, objects and Helm releases.

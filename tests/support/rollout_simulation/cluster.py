@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 
 from nodebake.agent.controller.inventory_configmap import InventoryRecord
 from nodebake.protocol.generation import Generation
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 from nodebake.protocol.rollout import TRANSITIONS, MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.target import ClusterTarget
 
@@ -44,10 +44,10 @@ class Etcd:
         return InventoryRecord(None, deployed=self.objects.inventory, sequence=self.objects_sequence)
 
     @property
-    def generations(self) -> ClusterRecord:
-        return ClusterRecord(None, self.target, self.finished.as_finished, self.by_hand)
+    def generations(self) -> GenerationRecord:
+        return GenerationRecord(None, self.target, self.finished.as_finished, self.by_hand)
 
-    def store(self, record: ClusterRecord, editions: Iterable[Edition | None]) -> None:
+    def store(self, record: GenerationRecord, editions: Iterable[Edition | None]) -> None:
         """Replace `generations`. If the record has another finished generation, that is among the editions."""
         assert record.target
         self.target = record.target
@@ -60,7 +60,7 @@ class Etcd:
 
 
 @dataclass
-class Ledger:
+class Expectations:
     """What the invariants expect. No decision reads it.
 
     Attributes:
@@ -129,7 +129,7 @@ class Cluster:
         self.servers = [machine for machine in self.machines.values() if machine.role != "worker"]
         self.planes = [machine for machine in self.servers if machine.role == "control-plane"]
         self.etcd = Etcd(founders, target, founders)
-        self.ledger = Ledger([founders], [founders])
+        self.expected = Expectations([founders], [founders])
         self.entries: dict[str, Edition] = {}
         self.evicted: dict[str, float] = {}
         self.crashing: dict[Edition, bool] = {}

@@ -8,8 +8,8 @@ from nodebake.agent.content.index import OFFERED, PREVIOUS, STARTED
 from nodebake.agent.update.command import offer as offers
 from nodebake.agent.update.command import preflight
 from nodebake.agent.update.coordinator import transitions
-from nodebake.protocol import descent, versions
-from nodebake.protocol.descent import Head
+from nodebake.protocol import ancestry, versions
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.rollout import Phase, Rollout, RolloutState
 from nodebake.protocol.target import Build, ClusterTarget
@@ -47,8 +47,8 @@ class Plan:
             if target.is_rollback:
                 cluster.note("second rollback" if cluster.etcd.target.is_rollback else "rollback")
                 invariants.check_way_back(cluster, target)
-            cluster.ledger.confirm(cluster.media.of(target.build), is_stable=self.is_stable)
-            if cluster.ledger.unstable:
+            cluster.expected.confirm(cluster.media.of(target.build), is_stable=self.is_stable)
+            if cluster.expected.unstable:
                 cluster.note("unstable generation")
             invariants.check_way_back(cluster, target)
             cluster.raise_head(cluster.media.of(target.confirmed))
@@ -69,7 +69,7 @@ class Plan:
 
 def update(cluster: Cluster, bundle: Edition, absent: Sequence[str] = ()) -> Plan:
     current = cluster.etcd.target
-    refusal = descent.refusal if current.accepts(bundle.manifest.generation) else descent.bundle_refusal
+    refusal = ancestry.refusal if current.accepts(bundle.manifest.generation) else ancestry.bundle_refusal
     if error := refusal(Head(bundle.manifest.lineage), Head(cluster.head.manifest.lineage)):
         raise error
     offers.check_may_replace(cluster.etcd.confirmed)
@@ -113,7 +113,7 @@ def restore(cluster: Cluster, backup: Etcd) -> None:
     lost = cluster.etcd.rollout
     cluster.etcd = backup.copy()
     cluster.etcd_id = f"restored at {cluster.now}"
-    cluster.ledger.is_restored = True
+    cluster.expected.is_restored = True
     stored = backup.rollout
     if stored is None and lost and (lost.is_active or lost.state == RolloutState.PAUSED):
         stored = replace(lost, sequence=-1)
@@ -125,7 +125,7 @@ def restore(cluster: Cluster, backup: Etcd) -> None:
 
 
 def reinstall(cluster: Cluster, machine: Machine, iso: Edition) -> None:
-    cluster.note("newer ISO" if iso.number > cluster.ledger.newest.number else "older ISO", f"{machine.name}: {iso}")
+    cluster.note("newer ISO" if iso.number > cluster.expected.newest.number else "older ISO", f"{machine.name}: {iso}")
     files = cluster.media.files(iso, machine.name)
     machine.iso = iso
     machine.disk = Disk(files, files, files, machine.disk.os and iso.os, is_new=True)
@@ -140,7 +140,7 @@ def apply(cluster: Cluster, machine: Machine, build: Edition) -> None:
     """Run `nodebake apply` with a machine's tarball."""
     files = cluster.media.files(build, machine.name)
     heads = [Head(edition.manifest.lineage) for edition in (files, cluster.head, machine.disk.highest)]
-    if error := descent.artifact_refusal(heads[0], heads[1], heads[2]):
+    if error := ancestry.artifact_refusal(heads[0], heads[1], heads[2]):
         raise error
     cluster.note("applied by hand", f"{machine.name}: {build}")
     machine.hold(cluster.now)

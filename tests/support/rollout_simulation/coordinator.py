@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from nodebake.agent.content.index import FINISHED
 from nodebake.agent.controller import deployment
 from nodebake.agent.update.coordinator import scheduler, transitions
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import RotationStep
 
@@ -79,7 +79,7 @@ def _observe(cluster: Cluster, rollout: Rollout) -> scheduler.Observation:
 def _commit(cluster: Cluster, rollout: Rollout) -> None:
     if (rollout.has_bundle and not rollout.is_rollback) or rollout.rotates_keys:
         edition = cluster.entries[FINISHED] = cluster.media.editions[rollout.manifest]
-        cluster.etcd.store(cluster.etcd.generations.merge(ClusterRecord(finished=edition.as_finished)), [edition])
+        cluster.etcd.store(cluster.etcd.generations.merge(GenerationRecord(finished=edition.as_finished)), [edition])
 
 
 def _pending(cluster: Cluster, rollout: Rollout, reports: Mapping[str, MachineReport]) -> str:
@@ -104,7 +104,7 @@ def _drain(cluster: Cluster, rollout: Rollout, name: str) -> str:
     if machine.has_pod and machine.has_budget:
         if not (rollout.is_forced and name in rollout.blocked_drains):
             return "cannot evict the pod"
-        assert name in cluster.ledger.may_force, "a disruption budget is overridden without the operator's word"
+        assert name in cluster.expected.may_force, "a disruption budget is overridden without the operator's word"
     if machine.has_pod:
         machine.has_pod = False
         cluster.evicted[name] = cluster.now

@@ -37,11 +37,11 @@ def _end(cluster: Cluster) -> None:
     _check_late_machines(cluster)
     _return_to_service(cluster)
     target = cluster.etcd.target
-    is_broken = cluster.ledger.wanted.is_broken or _broken_servers(cluster)
+    is_broken = cluster.expected.wanted.is_broken or _broken_servers(cluster)
     if target.way_back and (is_broken or cluster.random.random() < 0.4):
         is_reached = _reach(cluster, cluster.media.of(target.way_back), commands.roll_back)
     else:
-        is_reached = cluster.random.random() < 0.5 and _reach(cluster, cluster.ledger.wanted, _reapply)
+        is_reached = cluster.random.random() < 0.5 and _reach(cluster, cluster.expected.wanted, _reapply)
     if not is_reached or cluster.random.random() < 0.2:
         _update_to_newest(cluster)
 
@@ -56,7 +56,7 @@ def _check_late_machines(cluster: Cluster) -> None:
             return
         for name, machine in cluster.machines.items():
             disk = machine.disk
-            has_revoked = disk.credentials.revocations >= cluster.ledger.newest.revocations
+            has_revoked = disk.credentials.revocations >= cluster.expected.newest.revocations
             assert has_revoked or disk.held_under == target.sequence or machine.problem, f"{name} keeps a revoked user"
 
 
@@ -84,27 +84,29 @@ def _reach(cluster: Cluster, build: Edition, command: Callable[[Cluster], Plan])
     if build.is_broken:
         return False
     _carry_out(cluster, command)
-    if cluster.ledger.wanted.number > 1 and not cluster.etcd.target.build.bundle:
+    if cluster.expected.wanted.number > 1 and not cluster.etcd.target.build.bundle:
         cluster.note("target without a bundle")
-        _carry_out(cluster, partial(commands.update, bundle=cluster.ledger.wanted))
+        _carry_out(cluster, partial(commands.update, bundle=cluster.expected.wanted))
     if _waits_for_planes_that_are_ahead(cluster):
         cluster.note("all control planes are ahead")
         return False
     lacking = [machine for machine in cluster.machines.values() if _lacks_files(cluster, machine)]
-    assert cluster.ledger.wanted.number == 1 or not lacking, "a machine needs an ISO although the cluster has a bundle"
+    assert cluster.expected.wanted.number == 1 or not lacking, (
+        "a machine needs an ISO although the cluster has a bundle"
+    )
     replaced = [machine for machine in lacking if machine.disk.software.is_broken or machine.role != "control-plane"]
     for machine in replaced:
-        commands.reinstall(cluster, machine, cluster.ledger.wanted)
+        commands.reinstall(cluster, machine, cluster.expected.wanted)
         settle(cluster)
     rollout = cluster.etcd.rollout
     if replaced or (rollout and "to finish the key rotation" in rollout.message):
         _return_to_service(cluster)
         _carry_out(cluster, commands.reapply)
-        if cluster.ledger.wanted is not build:  # all control planes have a later build, which is the target now
+        if cluster.expected.wanted is not build:  # all control planes have a later build, which is the target now
             return False
     _check_finished(cluster)
     for machine in cluster.machines.values():
-        if machine.disk.credentials.number > cluster.ledger.newest.number:
+        if machine.disk.credentials.number > cluster.expected.newest.number:
             cluster.note("ahead of all plans", machine.name)
             assert follower.status(cluster, machine).position == Position.AHEAD
         else:
@@ -120,7 +122,7 @@ def _reapply(cluster: Cluster) -> Plan:
     except AgentError as error:
         if "nodebake update BUNDLE" not in error.remedy:
             raise
-        return commands.update(cluster, cluster.ledger.wanted)
+        return commands.update(cluster, cluster.expected.wanted)
 
 
 def _update_to_newest(cluster: Cluster) -> None:
@@ -152,7 +154,7 @@ def _check_finished(cluster: Cluster) -> None:
     rollout = cluster.etcd.rollout
     assert rollout
     assert rollout.state == RolloutState.FINISHED, f"no way leads to the target: {rollout.message}"
-    assert cluster.etcd.objects is cluster.ledger.wanted, "no way leads to the target's objects"
+    assert cluster.etcd.objects is cluster.expected.wanted, "no way leads to the target's objects"
 
 
 def _waits_for_planes_that_are_ahead(cluster: Cluster) -> bool:
@@ -169,7 +171,7 @@ def _lacks_files(cluster: Cluster, machine: Machine) -> bool:
     if target.build.bundle or "Reinstall" not in convergence.decide(machine.local, target, Bundles()).reason:
         return False
     cluster.note("needs its ISO", machine.name)
-    systems = {build.os for build in cluster.ledger.plans}
+    systems = {build.os for build in cluster.expected.plans}
     assert machine.touched_at or len(systems) > 2, f"{machine.name} has lost its way back"
     return True
 
@@ -179,7 +181,7 @@ def _is_irreversible(cluster: Cluster, build: Edition) -> bool:
     disks = [plane.disk for plane in cluster.planes]
     if any(disk.credentials.change == "broken network" for disk in disks):  # applied by hand; no network goes back
         return True
-    newest = cluster.ledger.newest
+    newest = cluster.expected.newest
     if newest.change == "broken network" and newest.manifest.keys != cluster.etcd.finished.manifest.keys:
         return True
     return any(disk.software.kubernetes > build.kubernetes and not disk.is_emulating for disk in disks)
@@ -191,14 +193,14 @@ def _broken_servers(cluster: Cluster) -> list[Machine]:
 
 def _has_credentials(cluster: Cluster, machine: Machine) -> bool:
     """Return whether a machine has the newest confirmed credentials, if they work and have come in a bundle."""
-    newest = cluster.ledger.newest
+    newest = cluster.expected.newest
     is_available = cluster.etcd.target.confirmed.bundle and newest.change != "broken network"
     return machine.disk.credentials is cluster.media.files(newest, machine.name) or not is_available
 
 
 def _has_software(cluster: Cluster, machine: Machine) -> bool:
     disk = machine.disk
-    wanted = cluster.ledger.wanted
+    wanted = cluster.expected.wanted
     has_files = disk.software is cluster.media.files(wanted, machine.name)
     system = wanted.os if cluster.etcd.target.build.bundle else machine.iso.os  # no record names the founders' system
     return has_files and disk.os in ("", wanted.os, system) and not disk.is_emulating

@@ -6,10 +6,10 @@ from nodebake.agent.content.index import FINISHED, PREVIOUS
 from nodebake.agent.update.machine import assessment, behind, catch_up, convergence
 from nodebake.agent.update.machine.activation import Action, Activation, ActivationPhase
 from nodebake.agent.update.machine.convergence import Bundles, Decision, Step
-from nodebake.protocol import descent, versions
-from nodebake.protocol.descent import Head
+from nodebake.protocol import ancestry, versions
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import Keys
@@ -55,7 +55,7 @@ def reconcile(cluster: Cluster, machine: Machine) -> None:
 
 
 def synchronize(cluster: Cluster) -> None:
-    """Keep the record in etcd and on the control planes' disks in step, like cluster_record.synchronize()."""
+    """Keep the record in etcd and on the control planes' disks in step, like generation_record.synchronize()."""
     etcd = cluster.etcd
     planes = [plane for plane in cluster.planes if plane.is_on]
     confirmed = etcd.confirmed.target if etcd.confirmed else None
@@ -63,7 +63,7 @@ def synchronize(cluster: Cluster) -> None:
     if not cluster.is_news("records", etcd.target, etcd.finished, copies, confirmed, cluster.etcd_id):
         return
     record = etcd.generations
-    for copy in (*(plane.disk.record for plane in planes), ClusterRecord(target=confirmed)):
+    for copy in (*(plane.disk.record for plane in planes), GenerationRecord(target=confirmed)):
         record = record.merge(copy)
     etcd.store(record, [plane.disk.finished for plane in planes])
     etcd.target = etcd.target.found_in(cluster.etcd_id)
@@ -144,7 +144,7 @@ def _prepare(cluster: Cluster, machine: Machine, step: Step, bundles: Bundles) -
         versions.check_change(machine.role, old, step.software.components)
     if manifest := bundles.credentials:
         installed = disk.credentials.manifest
-        if replay := descent.replay_refusal(Head(manifest.lineage), Head(disk.highest.manifest.lineage)):
+        if replay := ancestry.replay_refusal(Head(manifest.lineage), Head(disk.highest.manifest.lineage)):
             raise replay
         if machine.role == "control-plane" and (error := manifest.keys.refusal(installed.keys)):
             raise error

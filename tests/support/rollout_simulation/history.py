@@ -149,7 +149,7 @@ class History:
     def _update(self) -> None:
         cluster = self._cluster
         bundles = cluster.media.builds[1:]
-        later = [bundle for bundle in bundles if bundle.number > cluster.ledger.newest.number]
+        later = [bundle for bundle in bundles if bundle.number > cluster.expected.newest.number]
         bundle = later[0] if later and self._random.random() < 0.7 else self._random.choice(bundles)
         self._ask(commands.update(cluster, bundle, self._absent()))
 
@@ -163,7 +163,7 @@ class History:
 
     def _control(self) -> None:
         def force(rollout: Rollout) -> Rollout:
-            self._cluster.ledger.may_force |= set(rollout.blocked_drains)
+            self._cluster.expected.may_force |= set(rollout.blocked_drains)
             return transitions.resume(rollout, force=True)
 
         changes: list[Callable[[Rollout], Rollout]] = [transitions.pause, transitions.abort, transitions.resume, force]
@@ -198,7 +198,7 @@ class History:
         """Return a build with which a machine can reach the cluster. Broken software comes with a plan first."""
         cluster = self._cluster
         keys = min(plane.disk.credentials.manifest.keys.number for plane in cluster.planes)
-        builds = [build for build in cluster.media.builds if not build.is_broken or build in cluster.ledger.plans]
+        builds = [build for build in cluster.media.builds if not build.is_broken or build in cluster.expected.plans]
         builds = [build for build in builds if build.change != "broken network" and build.manifest.keys.number <= keys]
         return self._random.choice(builds)
 

@@ -1,4 +1,4 @@
-"""What must hold at each step. The functions compare the agent's decisions with the ledger and with the disks."""
+"""What must hold at each step. The functions compare the agent's decisions with the expectations and the disks."""
 
 from collections.abc import Mapping, Sequence
 
@@ -15,35 +15,35 @@ from .media import Edition
 
 def check_target(cluster: Cluster) -> None:
     target = cluster.etcd.target
-    ledger = cluster.ledger
-    assert target.build.number == ledger.wanted.number, "the target moves without a confirmed plan"
-    assert target.confirmed.number == ledger.newest.number, "the target's credentials go back"
+    expected = cluster.expected
+    assert target.build.number == expected.wanted.number, "the target moves without a confirmed plan"
+    assert target.confirmed.number == expected.newest.number, "the target's credentials go back"
 
 
 def check_way_back(cluster: Cluster, target: ClusterTarget) -> None:
     way_back = [target.way_back.number] if target.way_back else []
-    assert way_back == [build.number for build in cluster.ledger.good[-1:]], "a rollback misses the last good build"
+    assert way_back == [build.number for build in cluster.expected.good[-1:]], "a rollback misses the last good build"
 
 
 def check_deployment(cluster: Cluster, build: Edition) -> None:
-    ledger = cluster.ledger
-    assert build is ledger.wanted and not ledger.is_restored, "objects are deployed without a confirmed plan"
+    expected = cluster.expected
+    assert build is expected.wanted and not expected.is_restored, "objects are deployed without a confirmed plan"
 
 
 def check_turn(cluster: Cluster, machine: Machine, step: Step) -> None:
     """Check a step that a machine begins in a rollout."""
-    ledger = cluster.ledger
+    expected = cluster.expected
     disk = machine.disk
     software = cluster.media.editions[step.software.digest]
     credentials = cluster.media.editions[step.credentials]
     goes_back = software.number < disk.software.number
     # Without a bundle, a machine returns to the files that it had, which may be older than the target.
-    is_own = goes_back and software.number <= ledger.wanted.number and not cluster.etcd.target.build.bundle
-    is_planned = software is disk.software or is_own or software in _files(cluster, machine, [ledger.wanted])
+    is_own = goes_back and software.number <= expected.wanted.number and not cluster.etcd.target.build.bundle
+    is_planned = software is disk.software or is_own or software in _files(cluster, machine, [expected.wanted])
     assert is_planned, f"{machine.name} installs software without a confirmed plan"
-    is_planned = credentials is disk.credentials or credentials in _files(cluster, machine, ledger.plans)
+    is_planned = credentials is disk.credentials or credentials in _files(cluster, machine, expected.plans)
     assert is_planned, f"{machine.name} installs credentials without a confirmed plan"
-    assert not (goes_back and ledger.is_restored), f"{machine.name} goes back after a restore"
+    assert not (goes_back and expected.is_restored), f"{machine.name} goes back after a restore"
     assert disk.held_under != cluster.etcd.target.sequence, "a change by hand is undone without a new plan"
     if machine.role == "control-plane" and software.kubernetes < disk.software.kubernetes:
         assert disk.is_emulating, "a control plane is rolled back after it has stored new data"
@@ -51,9 +51,9 @@ def check_turn(cluster: Cluster, machine: Machine, step: Step) -> None:
 
 def check_catch_up(cluster: Cluster, machine: Machine, step: Step) -> None:
     """Check a step without a turn. A control plane may also take what all control planes have got by hand."""
-    ledger = cluster.ledger
-    builds = [*ledger.proven, ledger.wanted]
-    if cluster.etcd.finished.number > ledger.newest.number:
+    expected = cluster.expected
+    builds = [*expected.proven, expected.wanted]
+    if cluster.etcd.finished.number > expected.newest.number:
         builds.append(cluster.etcd.finished)
     software = cluster.media.editions[step.software.digest]
     is_planned = software is machine.disk.software or software in _files(cluster, machine, builds)
@@ -63,11 +63,13 @@ def check_catch_up(cluster: Cluster, machine: Machine, step: Step) -> None:
 
 def check_status(cluster: Cluster, machine: Machine, status: Decision) -> None:
     if status.position == Position.AT_TARGET:
-        ledger = cluster.ledger
+        expected = cluster.expected
         disk = machine.disk
-        has_revoked = disk.credentials.revocations >= ledger.newest.revocations
+        has_revoked = disk.credentials.revocations >= expected.newest.revocations
         assert has_revoked, f"{machine.name} has missed a revocation, but is at the target"
-        assert disk.software.settings == ledger.wanted.settings, f"{machine.name} is at the target with other software"
+        assert disk.software.settings == expected.wanted.settings, (
+            f"{machine.name} is at the target with other software"
+        )
 
 
 def check_activation(cluster: Cluster, machine: Machine, report: MachineReport) -> None:
@@ -119,13 +121,13 @@ def check_coordinator(cluster: Cluster, before: Rollout, after: Rollout, reports
             files = cluster.media.files(edition, server.name)
             assert server.disk.credentials.number >= files.number, "a server is left behind"
     if is_committing and after.provisional_generation:
-        assert cluster.etcd.objects is cluster.ledger.wanted, "the rollout commits without its objects"
+        assert cluster.etcd.objects is cluster.expected.wanted, "the rollout commits without its objects"
     if after.state == RolloutState.FINISHED and before.state != after.state:
         if after.is_reboot:
             servers = _undisturbed_servers(cluster, after)
             assert all(after.started in server.reboots for server in servers), "a server has not restarted"
         else:
-            cluster.ledger.proven.append(cluster.ledger.wanted)
+            cluster.expected.proven.append(cluster.expected.wanted)
 
 
 def _is_needed_worker(cluster: Cluster, name: str, report: MachineReport) -> bool:

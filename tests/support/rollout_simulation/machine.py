@@ -9,7 +9,7 @@ from nodebake.agent.host.system import System
 from nodebake.agent.update.machine.activation import Action, Activation
 from nodebake.agent.update.machine.convergence import LocalState, Step
 from nodebake.protocol import paths
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 from nodebake.protocol.rollout import MachineReport
 from nodebake.protocol.target import ClusterTarget, latest
 
@@ -43,8 +43,8 @@ class Disk:
     last: Activation = field(default_factory=Activation, repr=False)
 
     @property
-    def record(self) -> ClusterRecord:
-        return ClusterRecord(target=self.target, finished=self.finished.as_finished if self.finished else None)
+    def record(self) -> GenerationRecord:
+        return GenerationRecord(target=self.target, finished=self.finished.as_finished if self.finished else None)
 
 
 @dataclass
@@ -119,7 +119,7 @@ class Machine:
                 read_bytes=lambda: json.dumps(documents[name]).encode(),
                 is_symlink=lambda: {paths.HEALTHY_ARTIFACT: not self.disk.is_new}[name],
             ),
-            load=lambda name, reader, limit: {paths.CLUSTER_RECORD: self.disk.record}[name],
+            load=lambda name, reader, limit: {paths.GENERATION_RECORD: self.disk.record}[name],
             exists={paths.NEW_MACHINE: self.disk.is_new}.__getitem__,
         )
         return cast(System, files)

@@ -8,7 +8,7 @@ from functools import cached_property
 from nodebake.agent.controller.inventory import Inventory
 from nodebake.agent.update.machine.convergence import Software
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.record import Finished
+from nodebake.protocol.generation_record import Finished
 from nodebake.protocol.rotation import CA, Keys, RotationStep
 from nodebake.protocol.target import Build
 from nodebake.protocol.update_round import MachineEntry, SlotImage, UpdateRound

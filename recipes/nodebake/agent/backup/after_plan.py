@@ -10,7 +10,7 @@ _POLL_S = 5
 
 
 class AfterPlan:
-    """Watches the cluster's record. If the service is already running, its timer starts it again."""
+    """Watches the generation record. If the service is already running, its timer starts it again."""
 
     def __init__(self, system: System) -> None:
         self._system = system

@@ -28,8 +28,8 @@ from ..backup_store.catalog import Catalog
 from ..backup_store.index import Contents
 from ..backup_store.repository import Copy, last_good
 from ..backup_store.target_status import TargetStatus
-from ..controller import stored_consent
-from ..controller.charts import ledger
+from ..controller import stored_approvals
+from ..controller.charts import managed_releases
 from ..host.log import printable
 from ..host.question import confirm
 from ..host.system import System
@@ -281,7 +281,7 @@ def check(api: Api, owner: Owner, choices: Iterable[Choice]) -> None:
 
 def require_no_update(api: Api, owner: Owner) -> None:
     """Refuse a restore while a rollout may run hooks and restart machines."""
-    rollout = stored_consent.rollout(api)
+    rollout = stored_approvals.rollout(api)
     is_running = rollout is not None and rollout.target is not None and rollout.is_running
     # A paused rollout may still wait for a machine, and that machine may wait for the data of a claim.
     if rollout and is_running and (rollout.state in WORKING_STATES or owner == Owner.NAMESPACE):
@@ -290,7 +290,7 @@ def require_no_update(api: Api, owner: Owner) -> None:
             "Wait until it has finished, or pause it: kubectl nodebake update pause. Then try again",
         )
     if owner == Owner.NAMESPACE:  # that restore also writes Helm's records
-        ledger.require_idle(ledger.get(api))
+        managed_releases.require_idle(managed_releases.get(api))
 
 
 def require_trust(sources: Iterable[Source], also: str = "") -> None:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from nodebake.protocol import descent, paths
+from nodebake.protocol import ancestry, paths
 from nodebake.protocol.daemons import FIRST_BOOT_UNIT
 from nodebake.protocol.errors import AgentError, UsageError
 from nodebake.protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
@@ -82,7 +82,7 @@ def _install(check: Sequence[str], change: Callable[[], ExitCode], *, dry_run: b
     if check_code:
         return _exit_code(check_code)
     try:
-        write_atomic(Path(paths.TYPED_ID), ask(descent.PROMPT))
+        write_atomic(Path(paths.TYPED_ID), ask(ancestry.PROMPT))
         return change()
     finally:
         Path(paths.TYPED_ID).unlink(missing_ok=True)

@@ -49,7 +49,7 @@ def _plan(system: System, name: str, *, ignore_etcd: bool) -> disks.DiskErasure 
 def _check_etcd(name: str) -> None:
     """Raise AgentError unless a majority of this machine's etcd cluster works without this member."""
     local = observe.state(name, PEER)
-    quorums = [machine.quorum for machine in (local, *answering(peers.survey(local, PEER))) if machine.quorum]
+    quorums = [machine.quorum for machine in (local, *answering(peers.ask_all(local, PEER))) if machine.quorum]
     remedy = f"Nothing was changed. Read {paths.RUNBOOK}/add-and-remove-machines.md"
     if any(quorum.listed(local.url) for quorum in quorums):
         raise AgentError(f"etcd still needs its member {name}", remedy)

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from http import HTTPStatus
 from threading import Lock
 
-from nodebake.protocol import descent, facts, rotation
+from nodebake.protocol import ancestry, facts, rotation
 from nodebake.protocol.generation import Lineage
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 
 from ..host import generations
 from ..host.system import System
@@ -19,7 +19,7 @@ from .request import AccessLevel, Request
 _READING = Lock()  # thousands of requests must not hold copies of a large file at the same time
 
 
-def _record() -> ClusterRecord:
+def _record() -> GenerationRecord:
     with _READING:
         return generations.record(System())
 
@@ -48,7 +48,7 @@ def send_generation(request: Request) -> None:
     if head is None:
         text = ""
     elif "format" not in request.query:  # first boot from an ISO of Nodebake 0.3 stops at this answer
-        text = Lineage(descent.for_0_3(head.generation)).to_json()
+        text = Lineage(ancestry.for_0_3(head.generation)).to_json()
     elif request.peer.access == AccessLevel.CONTROL_PLANE:
         text = head.advance(generations.highest(System())).to_json()
     else:

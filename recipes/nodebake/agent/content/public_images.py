@@ -11,7 +11,7 @@ from collections.abc import Container
 from http import HTTPStatus
 from threading import Lock
 
-from nodebake.protocol import descent, facts, image_names, untrusted
+from nodebake.protocol import ancestry, facts, image_names, untrusted
 from nodebake.protocol.image_archive import media_type_of
 
 from ..host import generations
@@ -70,7 +70,7 @@ class PublicImages:
 
     def _private_names(self) -> Container[str]:
         with self._parsing:
-            newest = descent.combine([generations.record(System()).newest, generations.highest(System())])
+            newest = ancestry.combine([generations.record(System()).newest, generations.highest(System())])
         return newest.facts.get(facts.PRIVATE, {}) if newest else ()
 
 

@@ -78,7 +78,7 @@ class ControllerConfig:
         artifact: Folder of the installed artifact.
         runtime: Folder in memory, for certificates and for the report to `nodebake status`.
         node: Name of this machine.
-        target: This machine's copy of the cluster's record, which has the target.
+        target: This machine's copy of the generation record, which has the target.
     """
 
     server: str
@@ -86,7 +86,7 @@ class ControllerConfig:
     artifact: Path
     runtime: Path
     node: str
-    target: Path = Path(paths.CLUSTER_RECORD)
+    target: Path = Path(paths.GENERATION_RECORD)
 
     def masters_identity(self, file_name: str) -> Identity:
         """Return a certificate of the group system:masters. Each thread needs its own file."""

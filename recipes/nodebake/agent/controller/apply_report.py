@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from nodebake.protocol.descent import REPAIR
+from nodebake.protocol.ancestry import REPAIR
 from nodebake.protocol.target import REAPPLY
 
 from .deployment import Plan

@@ -12,7 +12,7 @@ from http import HTTPStatus
 from typing import NamedTuple
 from urllib.parse import quote
 
-from nodebake.protocol.consent import LOSS
+from nodebake.protocol.approvals import LOSS
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 from nodebake.protocol.workloads import condition
@@ -52,15 +52,15 @@ def loss(api: Api, wanted: Json) -> Loss | None:
     return Loss(name, live["metadata"]["uid"], parts) if parts else None
 
 
-def prepare(api: Api, wanted: Json, consent: Mapping[str, str], heartbeat: Callable[[], None] = lambda: None) -> None:
+def prepare(api: Api, wanted: Json, approved: Mapping[str, str], heartbeat: Callable[[], None] = lambda: None) -> None:
     """Return only if a definition may be applied now.
 
     Args:
-        consent: Rollout.consent.
+        approved: Rollout.consent.
         heartbeat: Called between the steps of long work.
     """
     if expected := loss(api, wanted):
-        if consent.get(f"{LOSS}{expected.name}") != expected.uid:
+        if approved.get(f"{LOSS}{expected.name}") != expected.uid:
             raise AgentError(
                 f"{expected.name} would lose {expected.describe(1)}",
                 "To decide, run `nodebake update abort`, then `nodebake update reapply`",

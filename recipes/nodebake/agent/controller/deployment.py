@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 from nodebake.protocol.rollout import Rollout, RolloutState
 from nodebake.protocol.target import Build, ClusterTarget, latest
 from nodebake.protocol.typed_json import UnreadableRecord
 
 from ..kube.client import Api
-from . import stored_consent
+from . import stored_approvals
 from .inventory import Inventory
 from .inventory_configmap import REMEDY, InventoryRecord
 
@@ -23,12 +23,12 @@ class Plan:
 
     Attributes:
         is_running: Whether objects may change now.
-        consent: Rollout.consent while the rollout runs.
+        approved: Rollout.consent while the rollout runs.
     """
 
     target: ClusterTarget
     is_running: bool
-    consent: Mapping[str, str] = field(default_factory=dict)
+    approved: Mapping[str, str] = field(default_factory=dict)
 
     def undoes(self, record: InventoryRecord) -> bool:
         """Return whether undo records are carried out now. An empty cluster has none, and needs a build's objects."""
@@ -51,8 +51,8 @@ class Deployment:
 
 def read_plan(api: Api, target_file: Path, local: Inventory, record: InventoryRecord) -> Plan:
     """Combine this machine's copy of the target with the stored rollout. Raise ApiError or OSError."""
-    rollout = stored_consent.rollout(api)
-    on_disk = ClusterRecord.parse(target_file.read_bytes()).target if target_file.exists() else None
+    rollout = stored_approvals.rollout(api)
+    on_disk = GenerationRecord.parse(target_file.read_bytes()).target if target_file.exists() else None
     return plan_of(rollout, on_disk, local, record)
 
 
@@ -74,7 +74,7 @@ def plan_of(rollout: Rollout | None, on_disk: ClusterTarget | None, local: Inven
     confirmed = rollout.target if rollout and rollout.state != RolloutState.OFFERED else None
     target = latest([on_disk, confirmed]) or installed
     if rollout and rollout.deploys(target):
-        return Plan(target, is_running=True, consent=rollout.consent)
+        return Plan(target, is_running=True, approved=rollout.consent)
     if record.deployed is None:  # the cluster is empty
         return Plan(target, is_running=True)
     is_installation = target.sequence == record.sequence == 0 and record.deployed.generation <= target.build.number

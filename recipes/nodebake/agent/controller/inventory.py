@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Annotated, Literal, NamedTuple
 
 from nodebake.protocol import paths
-from nodebake.protocol.descent import Relation, relation
+from nodebake.protocol.ancestry import Relation, relation
 from nodebake.protocol.generation import Lineage
 from nodebake.protocol.target import Build
 from nodebake.protocol.typed_json import APPLY_AGAIN, Key, Reader

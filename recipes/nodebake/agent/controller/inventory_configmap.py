@@ -1,4 +1,4 @@
-"""The record: a ConfigMap that all control planes share, kube-system/nodebake-inventory.
+"""The inventory record: a ConfigMap that all control planes share, kube-system/nodebake-inventory.
 
     data.generation                     the inventory's generation, for administrators
     data.applied                        the same generation after the objects that it makes due were applied, "0" before
@@ -164,7 +164,7 @@ def config_map(record: InventoryRecord) -> Json:
 
 
 def get(api: Api) -> InventoryRecord | None:
-    """Return the cluster's record, or None if there is none."""
+    """Return the inventory record, or None if there is none."""
     stored = get_object(api, f"{CONFIG_MAPS}/{NAME}")
     return read(stored) if stored else None
 

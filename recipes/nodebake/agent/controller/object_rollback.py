@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
-from nodebake.protocol.consent import RECREATED
+from nodebake.protocol.approvals import RECREATED
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 from nodebake.protocol.workloads import condition
@@ -49,10 +49,10 @@ class Step:
         manager = manager if live else MANAGER  # Helm would later erase the fields that its chart does not have
         return cls(client.title(saved), path, owned_fields.to_restore(saved, live, manager), live, manager)
 
-    def make_room(self, api: Api, consent: Mapping[str, str]) -> bool:
+    def make_room(self, api: Api, approved: Mapping[str, str]) -> bool:
         """Delete the object if the plan has named it as one with an immutable field. Return whether it was deleted."""
         metadata = self.live.get("metadata", {})
-        is_recreated = bool(metadata) and consent.get(f"{RECREATED}{self.title}") == metadata["uid"]
+        is_recreated = bool(metadata) and approved.get(f"{RECREATED}{self.title}") == metadata["uid"]
         if is_recreated:
             if reason := data_objects.DataObjects(api).reason_to_keep(self.title, metadata):
                 raise AgentError(f"cannot recreate {self.title}: {reason}")
@@ -70,10 +70,10 @@ class Step:
         return owned_fields.stale_keys(self.live, self.item, self.manager)
 
 
-def restore(client: ServerSideApply, saved: Json, consent: Mapping[str, str], manager: str = MANAGER) -> Json:
+def restore(client: ServerSideApply, saved: Json, approved: Mapping[str, str], manager: str = MANAGER) -> Json:
     """Restore a saved object, and return its stored metadata."""
     step = Step.back_to(client, saved, manager)
-    if step.make_room(client.api, consent):
+    if step.make_room(client.api, approved):
         step = Step.back_to(client, saved, manager)
     stored = client.patch(step.item, step.manager)
     if manager == MANAGER and owned_fields.has_helm(stored) and not owned_fields.has_helm(saved):
@@ -142,7 +142,7 @@ def run(
         raise AgentError(f"the undo records of generation {plan.target.build.number} are gone")
     records = checkpoint.read(Kind.OBJECT)
     for name, entry in object_record.get(api).entries.items():
-        if data_objects.api_group(name) in data_objects.EXTENSIONS and plan.consent.get(name) == entry.uid:
+        if data_objects.api_group(name) in data_objects.EXTENSIONS and plan.approved.get(name) == entry.uid:
             with suppress(AgentError):  # the regular removal follows, and reports its error
                 prune.request_deletion(api, name, entry)
     client = ServerSideApply(api)
@@ -155,7 +155,7 @@ def run(
         if read_plan() != plan:
             return
         try:
-            metadata = restore(client, saved, plan.consent)
+            metadata = restore(client, saved, plan.approved)
             restored[name] = AppliedObject(client.path(saved), metadata["uid"], revision_of(metadata))
         except Exception as error:  # no error of one object may delay the others
             if is_unavailable(error):

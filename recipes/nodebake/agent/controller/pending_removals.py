@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from itertools import islice
 
-from nodebake.protocol import consent
+from nodebake.protocol import approvals
 
 from ..kube.client import Api, ApiError
 from . import object_record, prune
-from .charts import ledger, releases
+from .charts import managed_releases, releases
 from .inventory import Inventory
 from .object_record import AppliedObject
 
@@ -24,10 +24,10 @@ def describe(api: Api, masters: Api, inventory: Inventory) -> list[str]:
         inventory: The inventory of the target whose objects are applied.
     """
     wanted = releases.digests(inventory.document)
-    titles = [f"{consent.RELEASE}{title}" for title in ledger.get(api).releases if title not in wanted]
+    titles = [f"{approvals.RELEASE}{title}" for title in managed_releases.get(api).releases if title not in wanted]
     record = object_record.get(api)
     titles += islice((name for name in record.removed if _exists(masters, record.entries[name])), _MAX_OBJECTS)
-    return list(map(consent.describe_pending, titles))
+    return list(map(approvals.describe_pending, titles))
 
 
 def _exists(api: Api, entry: AppliedObject) -> bool:

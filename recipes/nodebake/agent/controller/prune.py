@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import logging
 
-from nodebake.protocol.consent import RELEASE
+from nodebake.protocol.approvals import RELEASE
 from nodebake.protocol.types import Json
 
 from ..kube.client import MERGE, METADATA, Api, get_object
 from . import data_objects
-from .charts import ledger
+from .charts import managed_releases
 from .charts.stored_release import StoredRelease
 from .data_objects import DataObjects
 from .object_record import AppliedObject
@@ -48,7 +48,7 @@ def reason_to_forget(api: Api, name: str, entry: AppliedObject, metadata: Json) 
 
 def is_in_release(api: Api, name: str, release: str) -> bool:
     """Return whether the trusted records of the managed release NAMESPACE/NAME list an object."""
-    return release in ledger.get(api).releases and name in StoredRelease(api, release).used
+    return release in managed_releases.get(api).releases and name in StoredRelease(api, release).used
 
 
 def delete(api: Api, name: str, entry: AppliedObject, data: DataObjects) -> str:

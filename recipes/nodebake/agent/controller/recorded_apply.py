@@ -73,7 +73,7 @@ class RecordedApply:
             missing = Missing(item["metadata"]["name"])
             raise AgentError(f"{missing.problem}. Pause the update, and run: {missing.restore_command}")
         if self.replaces_definition(name):
-            definitions.prepare(self._api, item, self._plan.consent)
+            definitions.prepare(self._api, item, self._plan.approved)
         is_listed = is_recorded(self._desired, name)
         metadata = self._client.apply_once(item, revision, must_stay=is_listed, before=partial(self._save_undo, name))
         if definitions.is_definition(item):

@@ -1,4 +1,4 @@
-"""The generations on this machine's disk: the running one, the highest that it has had, and the cluster's record.
+"""The generations on this machine's disk: the running one, the highest that it has had, and the generation record.
 
 A rollback lowers only the first. So nobody can replay an older update afterwards. An installation does not change
 the copy of the record, because a machine that is cut off cannot know whether it installs a fork.
@@ -14,9 +14,9 @@ import logging
 import os
 
 from nodebake.protocol import paths
-from nodebake.protocol.descent import FACTS_FILE, GENERATION_FILE, HEAD, MAX_BYTES, Head
+from nodebake.protocol.ancestry import FACTS_FILE, GENERATION_FILE, HEAD, MAX_BYTES, Head
 from nodebake.protocol.generation import Generation
-from nodebake.protocol.record import RECORD_FILE, ClusterRecord
+from nodebake.protocol.generation_record import RECORD_FILE, GenerationRecord
 from nodebake.protocol.target import ClusterTarget, latest
 from nodebake.protocol.typed_json import APPLY_AGAIN, Reader, UnreadableRecord
 
@@ -36,7 +36,7 @@ _FINISHED = HEAD.at(paths.FINISHED_GENERATION, "The next finished update replace
 def check(system: System) -> None:
     """Raise UnreadableRecord if the machine cannot tell which generations it and the cluster have had."""
     system.load(paths.HIGHEST_GENERATION, _HIGHEST, MAX_BYTES)
-    system.load(paths.CLUSTER_RECORD, RECORD_FILE, MAX_BYTES)
+    system.load(paths.GENERATION_RECORD, RECORD_FILE, MAX_BYTES)
 
 
 def running(system: System) -> Generation | None:
@@ -88,9 +88,9 @@ def last_followed(system: System) -> Head | None:
     return None if system.exists(paths.FACTS) else record(system).newest
 
 
-def record(system: System) -> ClusterRecord:
-    """Return this machine's copy of the cluster's record, which is empty until the machine has reached the cluster."""
-    return _if_readable(system, RECORD_FILE) or ClusterRecord()
+def record(system: System) -> GenerationRecord:
+    """Return this machine's copy of the generation record. It is empty until the machine has reached the cluster."""
+    return _if_readable(system, RECORD_FILE) or GenerationRecord()
 
 
 def completed_plan(system: System) -> int:
@@ -99,21 +99,21 @@ def completed_plan(system: System) -> int:
     return target.completed_plan if target else 0
 
 
-def remember(system: System, received: ClusterRecord) -> None:
+def remember(system: System, received: GenerationRecord) -> None:
     """Merge a record into this machine's copy. The received record wins a contradiction. Raise OSError."""
     stored = record(system)
     if received.merge(stored) == stored:
         return
-    lock_path = system.path(paths.CLUSTER_RECORD_LOCK)
+    lock_path = system.path(paths.GENERATION_RECORD_LOCK)
     lock_path.parent.mkdir(parents=True, exist_ok=True)
     with os.fdopen(os.open(lock_path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # another thread or program may be adding another part
-        write_atomic(system.path(paths.CLUSTER_RECORD), received.merge(record(system)).to_json(), mode=0o644)
+        write_atomic(system.path(paths.GENERATION_RECORD), received.merge(record(system)).to_json(), mode=0o644)
 
 
 def remember_target(system: System, received: ClusterTarget) -> None:
     """Like remember(), for the target of a rollout or of a control plane. The stored target wins a contradiction."""
-    remember(system, ClusterRecord(target=latest([record(system).target, received])))
+    remember(system, GenerationRecord(target=latest([record(system).target, received])))
 
 
 def hold(system: System) -> None:

@@ -25,10 +25,10 @@ from ..status.first_boot import StepEvent
 from ..status.network import checks as network_checks
 from . import (
     accounts,
+    ancestry_check,
     blobs,
     changes,
     cleanup,
-    descent_check,
     disks,
     etcd_space,
     generation_store,
@@ -105,7 +105,7 @@ def activate(system: System, artifact: Artifact, reason: Reason) -> None:
         return
     may_return = True
     if reason in (Reason.INSTALL, Reason.APPLY):  # an update has compared its manifest with the cluster
-        may_return = descent_check.check(system, artifact.node_files, is_dry_run=False)
+        may_return = ancestry_check.check(system, artifact.node_files, is_dry_run=False)
         version_check.check(system, artifact)
     if not reason.goes_back:
         log.info("checking programs, users, kernel and ports")
@@ -124,7 +124,7 @@ def activate(system: System, artifact: Artifact, reason: Reason) -> None:
 def _dry_run(system: System, artifact: Artifact, reason: Reason, result: Path | None) -> None:
     _load(system, artifact, reason)
     if reason == Reason.APPLY:  # an update has its own plan
-        descent_check.check(system, artifact.node_files, is_dry_run=True)
+        ancestry_check.check(system, artifact.node_files, is_dry_run=True)
     _run_preflight_checks(system, artifact, reason)
     impact = changes.impact_of(system, artifact)
     print(f"effect on the services: {impact.describe()}")

@@ -16,10 +16,10 @@ import time
 from contextlib import suppress
 
 from nodebake.protocol import manifest, paths, rotation
-from nodebake.protocol.descent import HEAD, MAX_BYTES, for_0_3
+from nodebake.protocol.ancestry import HEAD, MAX_BYTES, for_0_3
 from nodebake.protocol.errors import InstallError, UpdateError
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.record import ClusterRecord, Finished
+from nodebake.protocol.generation_record import Finished, GenerationRecord
 from nodebake.protocol.rollout import CONFIG_MAP, RolloutState
 from nodebake.protocol.target import TARGET, ClusterTarget
 
@@ -31,7 +31,7 @@ from ..host.system import System
 from ..kube.client import Api, get_object
 from ..kube.resources import CONFIG_MAPS
 from ..volumes import directory
-from . import cluster_record, generation_store
+from . import generation_record, generation_store
 from .artifact import Artifact
 
 log = logging.getLogger(__name__)
@@ -84,7 +84,7 @@ def convert(system: System, artifact: Artifact) -> None:
     """Give the machine the state that the artifact's agent expects, and end its way back to 0.3."""
     log.info("moving this machine from Nodebake 0.3. No rollback returns to that version")
     newest = system.load(_NEWEST, HEAD.at(_NEWEST, _DAMAGED_REMEDY), MAX_BYTES)
-    generations.remember(system, ClusterRecord(newest, _converted_target(system)))
+    generations.remember(system, GenerationRecord(newest, _converted_target(system)))
     for path in directory.declared(system):  # without a mark, a claim's empty disk would count as a replaced disk
         directory.Directory(system, path).record(0)
     system.path(_TIME_SERVERS).unlink(missing_ok=True)  # it would add the ISO's servers to the cluster file's
@@ -114,7 +114,7 @@ def finish(system: System, finished: Finished | None) -> None:
     Each control plane does this once. One that was powered off may do it after later updates, whose records stay.
 
     Args:
-        finished: ClusterRecord.finished, which convert() leaves empty.
+        finished: GenerationRecord.finished, which convert() leaves empty.
     """
     if finished is None or not system.exists(_UNFINISHED):
         return
@@ -123,7 +123,7 @@ def finish(system: System, finished: Finished | None) -> None:
     # The API server of a control plane from an ISO of 0.3 reads only this key. It now waits instead of serving.
     closed = finished._replace(generation=for_0_3(finished.generation))
     entry = {"key": etcd.encode(_FINISHED_KEY), "value": etcd.encode(json.dumps(closed))}
-    cluster_record.ask_etcd(system).member.call("kv/put", entry)
+    generation_record.ask_etcd(system).member.call("kv/put", entry)
     with masters.connect(system) as api:
         _delete_rollout(api)
     _delete_bundles(local_client(60))

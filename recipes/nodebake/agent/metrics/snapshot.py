@@ -11,8 +11,8 @@ from contextlib import suppress
 from datetime import UTC, datetime
 
 from nodebake.protocol import paths
+from nodebake.protocol.ancestry import combine
 from nodebake.protocol.daemons import CONTROLLER, METRICS
-from nodebake.protocol.descent import combine
 from nodebake.protocol.rollout import ROLLBACK_NAMES, RolloutState
 from nodebake.protocol.typed_json import UnreadableRecord
 

@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nodebake.protocol import paths, update_round
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.record import RECORD_FILE, ClusterRecord
+from nodebake.protocol.generation_record import RECORD_FILE, GenerationRecord
 from nodebake.protocol.typed_json import Reader
 
 from ..content.client import Client, local_client, parts_of
@@ -54,13 +54,13 @@ class Index:
 
     Attributes:
         installation: UID of the namespace kube-system.
-        record: The cluster's record, without facts.
+        record: The generation record, without facts.
         entries: The entries of the content store that have the bundles.
         generation: Number of the generation in the entry FINISHED, or 0 if there is no such entry.
     """
 
     installation: str
-    record: ClusterRecord
+    record: GenerationRecord
     entries: Mapping[str, Entry]
     generation: int
 
@@ -219,7 +219,7 @@ def _describe(system: System, content: Client, installation: str) -> Index:
     generations.check(system)  # an index without the record would replace the intact index
     record = generations.record(system)
     head = Head(record.newest.lineage) if record.newest else None
-    return Index(installation, ClusterRecord(head, record.target, record.finished), entries, generation)
+    return Index(installation, GenerationRecord(head, record.target, record.finished), entries, generation)
 
 
 def _folder(system: System) -> str:

@@ -1,7 +1,7 @@
 """Bring all control planes to the site's generation, and then restore etcd. All functions raise AgentError or OSError.
 
 New control planes install a finished bundle that another control plane offers (update/machine/catch_up.py). Those that
-have bootstrapped an empty cluster meanwhile become new again when that cluster's record says that it is abandoned.
+have bootstrapped an empty cluster meanwhile become new again when its generation record says that it is abandoned.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nodebake.protocol import paths
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.errors import AgentError
 
 from ..backup import choice
@@ -27,7 +27,7 @@ from ..etcd.member.recover import recover
 from ..etcd.member.state import MemberState, answering
 from ..host.identity import identity
 from ..host.system import System
-from ..install import cluster_record
+from ..install import generation_record
 from ..update.machine import behind, early_keys, new_machine, offers
 from .bundles import Index
 from .progress import Progress, wait
@@ -52,7 +52,7 @@ class Cluster(NamedTuple):
 def running_cluster(system: System) -> Cluster | None:
     """Return the cluster that answers this control plane, if any."""
     try:
-        answer = cluster_record.ask_etcd(system)
+        answer = generation_record.ask_etcd(system)
         response = answer.member.call("kv/range", {"key": etcd.encode(database.KUBE_SYSTEM.decode())})
     except etcd.EtcdError:
         return None
@@ -90,7 +90,7 @@ def abandon_other_cluster(system: System, index: Index, progress: Progress) -> N
         return
     progress.abandoned[cluster.id] = cluster.installation
     progress.store(system)
-    cluster_record.synchronize(system, change=lambda record: replace(record, is_abandoned=True))
+    generation_record.synchronize(system, change=lambda record: replace(record, is_abandoned=True))
     planes = offers.control_planes(system, identity(system))
 
     def serving() -> str:
@@ -157,7 +157,7 @@ def _verify(system: System, file: Path, index: Index) -> None:
             if not (backups.has_current_key(file) or choice.ask_about_retired_key(f"etcd's backup {file.name}")):
                 raise AgentError(f"cannot restore {file.name}: nobody has accepted its retired key", remedy)
             installation = database.installation(snapshot)
-            finished = cluster_record.in_snapshot(snapshot).finished
+            finished = generation_record.in_snapshot(snapshot).finished
     except etcd.EtcdError as error:
         raise AgentError(error.problem, remedy) from error
     if installation != index.installation:
@@ -189,7 +189,7 @@ def _member_states(system: System, absent: Collection[str] = ()) -> tuple[Sequen
     if not system.exists(paths.ETCD_ROSTER):
         return [], ""
     local = observe.state(identity(system).node, etcd.PEER)
-    answers = peers.survey(local, etcd.PEER)
+    answers = peers.ask_all(local, etcd.PEER)
     excused = {local.roster.get(name) for name in absent}
     expected = {url: answer for url, answer in answers.items() if url not in excused}
     return [local, *answering(answers)], describe_silence(local, expected)

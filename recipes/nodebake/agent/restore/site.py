@@ -18,8 +18,8 @@ from functools import partial
 from pathlib import PurePosixPath
 
 from nodebake.protocol import paths
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.claims import is_active
-from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.workloads import is_serving
 
@@ -31,7 +31,7 @@ from ..host import generations, identity
 from ..host.log import abbreviate
 from ..host.question import confirm
 from ..host.system import System
-from ..install import cluster_record, share_payloads
+from ..install import generation_record, share_payloads
 from ..kube import masters
 from ..kube.client import Api
 from ..update.command import control
@@ -284,7 +284,7 @@ def _back_up_etcd(system: System) -> str:
 
 def _end_restored_rollout(system: System) -> str:
     """Abort a rollout that was running at the time of the backup. Return what is in the way, or ""."""
-    target = cluster_record.synchronize(system).target
+    target = generation_record.synchronize(system).target
     try:
         with control.connect(system) as config_map:
             rollout = config_map.confirmed
@@ -300,7 +300,7 @@ def _confirm_target(system: System, options: Options, left_out: Collection[str])
 
     The rollout would wait in vain for the pods of the claims in `left_out`, unless their machines are offline.
     """
-    target = cluster_record.synchronize(system).target
+    target = generation_record.synchronize(system).target
     reapply = [paths.NODEBAKE, "update", "reapply", *_without(options.absent)]
     remedy = f"Read the plan of `{shlex.join(['sudo', 'nodebake', *reapply[1:]])}`, and confirm it"
     if target and target.is_restored:

@@ -32,7 +32,7 @@ RETRY = "To try again, and to see each reason: sudo nodebake backup volumes"
 
 
 def read(system: System) -> tuple[TargetStatus, list[Claim]] | None:
-    """Return the cluster's record and its claims, or None if they cannot be read."""
+    """Return the backup target's status and its claims, or None if they cannot be read."""
     has_target = bool(system.exists(paths.BACKUP_TARGET))
     try:
         with masters.connect(system, "nodebake:status") as api:

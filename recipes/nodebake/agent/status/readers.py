@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from http import HTTPStatus
 
-from nodebake.protocol.consent import RESTORE_STEP
+from nodebake.protocol.approvals import RESTORE_STEP
 
 from ..kube.client import MERGE, Api, try_call
 from ..kube.resources import NAMESPACE

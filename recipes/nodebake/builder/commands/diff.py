@@ -19,7 +19,7 @@ from nodebake.builder.tasks.nodefiles import chart_packages
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import abbreviate
 from nodebake.protocol import facts, paths, restarts
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 
 _ONLY_LOCKED = "This applies to `doit update os=locked`. Debian's updates are unknown without a download."
 

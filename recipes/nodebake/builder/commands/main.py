@@ -197,19 +197,19 @@ def _renew_store(build: Build) -> None:
 
 
 def finish(
-    build: Build, selected: Sequence[str], receipts: Sequence[Mapping[str, str]], *, is_idle: bool = False
+    build: Build, selected: Sequence[str], task_values: Sequence[Mapping[str, str]], *, is_idle: bool = False
 ) -> None:
     """Write SHA256SUMS. Print what was built, and what to do next.
 
     Args:
         selected: Names of doit tasks, such as node, node:worker-3 or disk.
-        receipts: The values of the tasks that ran or were up to date, see handover.receipt().
+        task_values: The values of the tasks that ran or were up to date, see handover.checksums().
         is_idle: All machines and the report were up to date.
     """
     kinds = {task.partition(":")[0] for task in selected}
     if "lab" in selected or kinds & {"node", "disk"}:
         last_build.remember(build, _built_machines(build.cluster, selected))
-    current = handover.parts_in(receipts)
+    current = handover.parts_in(task_values)
     # An update may carry a revocation, so the ISOs that come with it must not stop it.
     handover.check_sizes(build, current, isos_must_fit="node" in kinds and "update" not in kinds)
     listed = handover.write(build, current) if current else {}

@@ -30,7 +30,7 @@ def complete(build: Build, run: runner.Run) -> int:
         if outcome.exit_code == ExitCode.SUCCESS:
             # The report depends on all machines and on the warnings, so no warning is new if the report is up to date.
             is_idle = {"node", "report"} <= set(outcome.selected) and not outcome.has_worked
-            finish(build, outcome.selected, outcome.receipts, is_idle=is_idle)
+            finish(build, outcome.selected, outcome.task_values, is_idle=is_idle)
     except BakeError as error:
         outcome = runner.Outcome(ExitCode.BUILD_ERROR, errors=[error_message(error)])
     finally:

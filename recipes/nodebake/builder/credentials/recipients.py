@@ -33,7 +33,7 @@ def choose(current: Recipients, arguments: Sequence[str], key: Key, accepted: Co
     """Return the recipients after `doit encrypt`: the named ones, or else those of key=FILE, and the site key.
 
     Raises:
-        BakeError: A recipient is invalid, or a passphrase would replace the site key without the operator's consent.
+        BakeError: A recipient is invalid, or a passphrase would replace the site key without the operator's approval.
     """
     lines = read(arguments) or key.recipients()
     if current.site is None or (NO_SITE_KEY in accepted and current.site not in lines):

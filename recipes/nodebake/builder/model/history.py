@@ -1,4 +1,4 @@
-"""The history of a cluster: its generations in one line of descent, each as the difference from its parent."""
+"""The history of a cluster: its generations in a straight line, each as the difference from its parent."""
 
 import hashlib
 import json

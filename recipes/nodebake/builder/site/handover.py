@@ -1,8 +1,8 @@
 """Write the manifest SHA256SUMS and the public key, with which a reviewer checks the files that enter a site.
 
-Each task hashes its files right after it has written them, and doit keeps this receipt with the task's state. The list
-is made of receipts, never of the folder's content. So no file is read again for the list, and no build signs a file
-that was changed or added afterwards. recipes/docs/carry-media.md has the reviewer's side.
+Each task hashes its files right after it has written them, and doit keeps the checksums with the task's state. The list
+is made of these checksums, never of the folder's content. So no file is read again for the list, and no build signs a
+file that was changed or added afterwards. recipes/docs/carry-media.md has the reviewer's side.
 """
 
 import hashlib
@@ -32,11 +32,11 @@ from nodebake.protocol.update_round import BLOBS
 _LAST_LIST = ("hand-over", "last list")  # section and key in Build.record_digests
 
 
-def receipt(build: Build, paths: Sequence[Path]) -> dict[str, str]:
+def checksums(build: Build, paths: Sequence[Path]) -> dict[str, str]:
     """Hash files that were just written into the cluster's build folder.
 
     Returns:
-        Their parts in JSON, as "checksums". The receipt of no files is empty.
+        Their parts in JSON, as "checksums". Without files, the result is empty.
     """
     if not paths:
         return {}
@@ -46,9 +46,9 @@ def receipt(build: Build, paths: Sequence[Path]) -> dict[str, str]:
 
 
 def seal(build: Build, values: Mapping[str, str], inputs_digest: str) -> dict[str, str]:
-    """Return the "mac" to store with the receipt among a task's values, or nothing if the task has no receipt.
+    """Return the "mac" to store with the checksums among a task's values, or nothing if the task has none.
 
-    Other programs can change doit's state. The MAC covers the task's inputs, so an earlier receipt cannot be replayed.
+    Other programs can change doit's state. The MAC covers the task's inputs, so earlier checksums cannot be replayed.
     """
     if "checksums" not in values:
         return {}
@@ -57,16 +57,16 @@ def seal(build: Build, values: Mapping[str, str], inputs_digest: str) -> dict[st
 
 
 def is_forged(build: Build, stored: Mapping[str, str], inputs_digest: str) -> bool:
-    """Return whether a stored receipt has checksums that no build of this cluster has computed for these inputs."""
+    """Return whether a task's values have checksums that no build of this cluster has computed for these inputs."""
     return stored.get("mac") != seal(build, stored, inputs_digest).get("mac")
 
 
 _CHECKSUMS = Reader(list[Part], "the checksums of an earlier task", "run doit clean, and build again")
 
 
-def parts_in(receipts: Iterable[Mapping[str, str]]) -> dict[str, Part]:
-    """Return the files of receipts that are not forged, by their paths below the cluster's build folder."""
-    parts = (part for stored in receipts for part in _CHECKSUMS.parse(stored.get("checksums", "[]")))
+def parts_in(task_values: Iterable[Mapping[str, str]]) -> dict[str, Part]:
+    """Return the files with checksums that are not forged, by their paths below the cluster's build folder."""
+    parts = (part for stored in task_values for part in _CHECKSUMS.parse(stored.get("checksums", "[]")))
     return {part.name: part for part in parts}
 
 

@@ -3,7 +3,7 @@
 Nobody can review a digest in a merge request. Finding the digest in the cache proves nothing either, because the cache
 also holds other people's charts and images. So each build host derives an entry once from its real source, such as
 Debian's signed index, and notes that in its cache. Only then does the entry replace a request to that source.
-The name of that receipt is a MAC, so other writers of the cache cannot create one.
+The name of the marker file is a MAC, so other writers of the cache cannot create one.
 """
 
 import json
@@ -31,7 +31,7 @@ class LockEntry:
     def verified(self) -> Any:
         """Return the value if this build host has derived the same value from the source. Otherwise return None."""
         value = self.claimed()
-        return value if self._receipt(value).exists() else None
+        return value if self._marker(value).exists() else None
 
     def confirm(self, value: Any, source: str) -> None:
         """Lock a value that was just derived from a source, such as "upstream's checksum".
@@ -49,10 +49,10 @@ class LockEntry:
         self.host.choices.remember(self.section, self.key, value)
 
     def mark_verified(self, value: Any) -> None:
-        receipt = self._receipt(value)
-        with disk_errors(receipt):
-            receipt.parent.mkdir(parents=True, exist_ok=True)
-            receipt.touch()
+        marker = self._marker(value)
+        with disk_errors(marker):
+            marker.parent.mkdir(parents=True, exist_ok=True)
+            marker.touch()
 
     def refusal(self, reason: str) -> BakeError:
         return BakeError(
@@ -62,6 +62,6 @@ class LockEntry:
             "and you trust that change, remove the entry",
         )
 
-    def _receipt(self, value: Any) -> Path:
+    def _marker(self, value: Any) -> Path:
         claim = json.dumps([self.section, self.key, value], sort_keys=True)
         return self.host.cache.root / "verified" / self.host.cache.mac("verified", claim)

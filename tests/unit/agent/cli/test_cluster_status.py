@@ -19,7 +19,7 @@ from nodebake.agent.update.command import machine_list
 from nodebake.agent.volumes.set_aside_list import ANNOTATION
 from nodebake.protocol import paths
 from nodebake.protocol.errors import UsageError
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 from nodebake.protocol.types import Json
 from tests.support.generations import target_after
 
@@ -98,7 +98,7 @@ def test_a_healthy_machine_that_is_not_at_the_target_is_named(
     cluster: Mock, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], position: str, exit_code: int
 ) -> None:
     monkeypatch.setattr(
-        "nodebake.agent.host.generations.record", lambda system: ClusterRecord(target=target_after("2"))
+        "nodebake.agent.host.generations.record", lambda system: GenerationRecord(target=target_after("2"))
     )
     cluster.positions["worker-9"] = (position, "the reason")
     assert cluster_status.show(as_json=False) == exit_code
@@ -149,7 +149,7 @@ def test_a_remedy_can_be_copied_from_one_line(cluster: Mock, capsys) -> None:
 
 @pytest.mark.usefixtures("cluster")
 def test_a_recovered_cluster_is_not_green_before_a_plan(monkeypatch: pytest.MonkeyPatch, capsys) -> None:
-    record = ClusterRecord(target=replace(target_after("2"), is_restored=True))
+    record = GenerationRecord(target=replace(target_after("2"), is_restored=True))
     monkeypatch.setattr("nodebake.agent.host.generations.record", lambda system: record)
     assert cluster_status.show(as_json=False, is_strict=True) == 1
     assert "etcd was restored" in capsys.readouterr().out
@@ -161,7 +161,7 @@ def test_an_unfinished_restore_of_the_site_is_the_only_next_step(monkeypatch: py
     write_atomic(system.path(paths.SITE_RESTORE), "{}")
     write_atomic(system.path(paths.INVENTORY), "{}")
     write_atomic(system.path(paths.NODE_JSON), json.dumps({"cluster": "site", "node": "c1", "role": "control-plane"}))
-    record = ClusterRecord(target=replace(target_after("2"), is_restored=True))
+    record = GenerationRecord(target=replace(target_after("2"), is_restored=True))
     monkeypatch.setattr("nodebake.agent.host.generations.record", lambda system: record)
     monkeypatch.setattr(cluster_status, "System", lambda: system)
     [problem] = cluster_status.read_overview(machine_rows.read()).problems
@@ -171,7 +171,7 @@ def test_an_unfinished_restore_of_the_site_is_the_only_next_step(monkeypatch: py
 
 @pytest.mark.usefixtures("cluster")
 def test_an_aborted_update_is_not_green(monkeypatch: pytest.MonkeyPatch, capsys) -> None:
-    record = ClusterRecord(target=target_after("2 3?"))
+    record = GenerationRecord(target=target_after("2 3?"))
     monkeypatch.setattr("nodebake.agent.host.generations.record", lambda system: record)
     assert cluster_status.show(as_json=False, is_strict=True) == 1
     assert "has not finished" in capsys.readouterr().out

@@ -82,7 +82,7 @@ def test_etcd_must_work_without_the_member(
     roster = write(system, paths.ETCD_ROSTER)
     local = MemberState("a", {"a": "url-a"}, 1, MemberRecord(), remembered="c1")
     monkeypatch.setattr(observe, "state", lambda *_: local)
-    monkeypatch.setattr(peers, "survey", lambda *_: {"url-b": MemberState("b", {}, 2, MemberRecord(), quorum=quorum)})
+    monkeypatch.setattr(peers, "ask_all", lambda *_: {"url-b": MemberState("b", {}, 2, MemberRecord(), quorum=quorum)})
     if refusal:
         with pytest.raises(AgentError, match=refusal):
             retire.retire(ignore_etcd=False)

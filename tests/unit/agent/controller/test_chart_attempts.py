@@ -7,10 +7,10 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from nodebake.agent.controller import stored_consent
-from nodebake.agent.controller.charts import hooks, installer, ledger
+from nodebake.agent.controller import stored_approvals
+from nodebake.agent.controller.charts import hooks, installer, managed_releases
 from nodebake.agent.controller.charts.hooks import Hook, State
-from nodebake.agent.controller.charts.ledger import Ledger, Outcome
+from nodebake.agent.controller.charts.managed_releases import ManagedReleases, Outcome
 from nodebake.agent.controller.charts.records import HelmError, ReleaseRecords
 from nodebake.agent.controller.charts.releases import HelmRelease
 from nodebake.agent.controller.checkpoint import Checkpoint
@@ -41,7 +41,7 @@ def test_a_helm_rollback_that_only_unblocks_a_release_is_no_correction(
     install = Mock(side_effect=[HelmError("failed"), None])
     monkeypatch.setattr(ReleaseRecords, "trusted", lambda _: revisions)
     monkeypatch.setattr(ReleaseRecords, "has_untrusted", lambda _: False)
-    monkeypatch.setattr(ledger, "put", lambda _, stored: stored)
+    monkeypatch.setattr(managed_releases, "put", lambda _, stored: stored)
     monkeypatch.setattr(installer, "Helm", Mock(return_value=Mock(install=install)))
     charts = installer.ChartInstaller(MagicMock(), tmp_path, Mock(), Mock())
     deployment = Mock(inventory=Mock(generation=2), target=Mock(way_back=None))
@@ -56,12 +56,14 @@ def test_a_helm_rollback_that_only_unblocks_a_release_is_no_correction(
 
 @pytest.fixture
 def charts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> installer.ChartInstaller:
-    """An installer whose ledger has the installed release shop/db, and the unfinished release shop/web."""
-    monkeypatch.setattr(ledger, "put", lambda _, stored: stored)
-    monkeypatch.setattr(ledger, "get", lambda _: Ledger(releases={"shop/db": Outcome("a"), "shop/web": Outcome()}))
+    """An installer that manages the installed release shop/db, and the unfinished release shop/web."""
+    monkeypatch.setattr(managed_releases, "put", lambda _, stored: stored)
+    monkeypatch.setattr(
+        managed_releases, "get", lambda _: ManagedReleases(releases={"shop/db": Outcome("a"), "shop/web": Outcome()})
+    )
     monkeypatch.setattr(ReleaseRecords, "trusted", lambda _: [])
     charts = installer.ChartInstaller(MagicMock(), tmp_path, Mock(), Mock())
-    charts._ledger = ledger.get(Mock())
+    charts._managed = managed_releases.get(Mock())
     return charts
 
 
@@ -74,7 +76,7 @@ def test_helm_runs_for_as_long_as_the_update_does(
         return Mock(install=lambda _: heartbeat())
 
     monkeypatch.setattr(installer, "Helm", start_helm)
-    monkeypatch.setattr(stored_consent, "running", lambda *_: STARTED)
+    monkeypatch.setattr(stored_approvals, "running", lambda *_: STARTED)
     release = HelmRelease("shop/web", "new", tmp_path, "")
     assert charts._run_helm(Mock(), Mock(), STARTED, release.title, release, None) == Outcome("new")
 
@@ -86,7 +88,7 @@ def test_no_release_is_rolled_back_while_the_hook_of_another_runs(
     migration = Hook("Job shop/migrate", "10:00", state, [])
     monkeypatch.setattr(hooks, "of_unfinished_run", lambda _, title: [migration] if title == "shop/web" else [])
     assert charts._hooks_allow(replace(STARTED, is_rollback=True), "shop/db", None) == is_allowed
-    assert charts._ledger.hooks["shop/db"].hook == ("" if is_allowed else migration.title)
+    assert charts._managed.hooks["shop/db"].hook == ("" if is_allowed else migration.title)
 
 
 def test_the_update_shows_why_a_release_cannot_be_saved(
@@ -95,5 +97,5 @@ def test_the_update_shows_why_a_release_cannot_be_saved(
     monkeypatch.setattr(Checkpoint, "begin", Mock(side_effect=ApiError(400, "the webhook says no")))
     with pytest.raises(ApiError):
         charts._operate(Mock(), STARTED, "shop/db", None, None)
-    assert "the webhook says no" in charts._ledger.describe_unfinished("shop/db")
-    assert charts._ledger.releases["shop/db"].digest == "a"
+    assert "the webhook says no" in charts._managed.describe_unfinished("shop/db")
+    assert charts._managed.releases["shop/db"].digest == "a"

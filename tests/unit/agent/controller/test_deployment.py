@@ -11,7 +11,7 @@ import pytest
 from nodebake.agent.controller import apply_report, deployment, inventory, inventory_configmap
 from nodebake.agent.controller.apply_round import ApplyRound
 from nodebake.agent.controller.charts.installer import ChartInstaller
-from nodebake.agent.controller.charts.ledger import Ledger, Outcome
+from nodebake.agent.controller.charts.managed_releases import ManagedReleases, Outcome
 from nodebake.agent.controller.inventory import DesiredState, Inventory
 from nodebake.agent.controller.inventory_configmap import InventoryRecord
 from nodebake.agent.host.files import write_atomic
@@ -24,9 +24,9 @@ from nodebake.builder.artifacts.node import any_images
 from nodebake.builder.model.resources import ADDON_LABEL, resource
 from nodebake.builder.render import monitoring, objects
 from nodebake.protocol import parts, paths
-from nodebake.protocol.consent import RESTORE_STEP
+from nodebake.protocol.approvals import RESTORE_STEP
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 from nodebake.protocol.rollout import Rollout, RolloutState
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.typed_json import UnreadableRecord
@@ -73,7 +73,7 @@ def api_with(rollout: Rollout | None) -> Mock:
 def test_only_the_installation_and_a_running_plan_deploy(
     tmp_path: Path, on_disk: ClusterTarget, rollout: Rollout | None, deployed: int | None
 ) -> None:
-    (tmp_path / "target").write_text(ClusterRecord(target=on_disk).to_json())
+    (tmp_path / "target").write_text(GenerationRecord(target=on_disk).to_json())
     plan = deployment.read_plan(api_with(rollout), tmp_path / "target", NEW, InventoryRecord(NEW, deployed=OLD))
     assert (plan.target.build.number if plan.is_running else None) == deployed
 
@@ -100,7 +100,7 @@ def test_status_shows_the_helm_releases_after_a_key_rotation(tmp_path: Path) -> 
     write_atomic(system.path(paths.INVENTORY), last_round.document.decode())
     write_atomic(system.path(paths.CONTROLLER_STATUS), json.dumps(asdict(report)))
     charts = ChartInstaller(Mock(runtime=system.path(paths.CHARTS_STATUS).parent), tmp_path, Mock(), Mock())
-    charts._ledger = Ledger(releases={"shop/db": Outcome(error="cannot uninstall shop/db")})
+    charts._managed = ManagedReleases(releases={"shop/db": Outcome(error="cannot uninstall shop/db")})
     charts._report(deployment.Deployment(target, last_round, tmp_path), [], ["shop/db"])
     assert read_report(system).warnings == ["cannot uninstall shop/db"]
 
@@ -145,7 +145,7 @@ def test_only_the_identity_quotes_an_authority() -> None:
 def test_an_unreadable_inventory_record_deploys_nothing_without_a_plan(
     on_disk: ClusterTarget, rollout: Rollout | None, is_replaced: bool, tmp_path: Path
 ) -> None:
-    (tmp_path / "record").write_text(ClusterRecord(target=on_disk).to_json())
+    (tmp_path / "record").write_text(GenerationRecord(target=on_disk).to_json())
     damaged = inventory_configmap.read({"metadata": {"resourceVersion": "1"}})
     refusal = pytest.raises(UnreadableRecord, match=r"nodebake-inventory: the field data is missing.*delete configmap")
     with nullcontext() if is_replaced else refusal:

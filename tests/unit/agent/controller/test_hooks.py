@@ -8,7 +8,7 @@ import pytest
 
 from nodebake.agent.controller.charts import hooks
 from nodebake.agent.controller.charts.hooks import Hook, State
-from nodebake.agent.controller.charts.ledger import HookRun, Ledger, Outcome
+from nodebake.agent.controller.charts.managed_releases import HookRun, ManagedReleases, Outcome
 from nodebake.agent.update.coordinator import commit
 from nodebake.agent.update.coordinator.scheduler import HelmProgress, Observation, advance
 from nodebake.protocol.rollout import RolloutState
@@ -41,8 +41,8 @@ def test_only_a_new_plan_replaces_a_hook_that_has_not_ended(state: State, expect
 
 @pytest.mark.parametrize("state", State)
 def test_only_a_running_hook_holds_up_a_drain(monkeypatch: pytest.MonkeyPatch, state: State) -> None:
-    unfinished = Ledger(releases={"shop/shop": Outcome()})
-    monkeypatch.setattr("nodebake.agent.controller.charts.ledger.get", Mock(return_value=unfinished))
+    unfinished = ManagedReleases(releases={"shop/shop": Outcome()})
+    monkeypatch.setattr("nodebake.agent.controller.charts.managed_releases.get", Mock(return_value=unfinished))
     monkeypatch.setattr("nodebake.agent.kube.masters.connect", MagicMock())
     monkeypatch.setattr(hooks, "of_unfinished_run", Mock(return_value=[FAILED._replace(state=state)]))
     assert commit.running_hook(Mock(), Mock()) == (FAILED.title if state == State.RUNNING else "")
@@ -64,14 +64,14 @@ def test_the_log_has_no_secrets_and_outlives_the_job() -> None:
 
 
 def test_the_progress_names_only_the_hook_of_the_current_run() -> None:
-    running = Ledger(releases={"shop/app": Outcome()}, hooks={"shop/app": HookRun(hook=FAILED.title)})
+    running = ManagedReleases(releases={"shop/app": Outcome()}, hooks={"shop/app": HookRun(hook=FAILED.title)})
     assert running.describe_unfinished("shop/app") == "the Helm release shop/app has started the hook Job shop/migrate"
     queued = replace(running, releases={"shop/app": Outcome("earlier")})
     assert "hook" not in queued.describe_unfinished("shop/app")
 
 
 def test_a_rollback_does_not_report_the_error_of_the_withdrawn_update() -> None:
-    failed = Ledger(releases={"shop/app": Outcome(error="no table")}, hooks={"shop/app": HookRun("1/0")})
+    failed = ManagedReleases(releases={"shop/app": Outcome(error="no table")}, hooks={"shop/app": HookRun("1/0")})
     assert failed.rollback_errors("1/0") == {"shop/app": "no table"}
     assert failed.rollback_errors("2/0") == {"shop/app": "the Helm release shop/app is being rolled back"}
 

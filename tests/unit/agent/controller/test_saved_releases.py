@@ -6,8 +6,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.controller.charts import ledger
-from nodebake.agent.controller.charts.ledger import Ledger, Outcome
+from nodebake.agent.controller.charts import managed_releases
+from nodebake.agent.controller.charts.managed_releases import ManagedReleases, Outcome
 from nodebake.agent.controller.charts.saved_releases import adopt, describe_saved
 from nodebake.agent.controller.inventory_configmap import pack
 from nodebake.protocol.errors import AgentError
@@ -41,7 +41,7 @@ def test_the_history_of_an_uninstalled_release_is_no_release() -> None:
 
 
 def test_a_tenants_record_does_not_replace_those_of_a_managed_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ledger, "get", lambda _: Ledger(releases={"shop/app": Outcome("digest")}))
+    monkeypatch.setattr(managed_releases, "get", lambda _: ManagedReleases(releases={"shop/app": Outcome("digest")}))
     api = Mock()
     with pytest.raises(AgentError, match="a user of the namespace may have written"):
         adopt(api, "shop", [record("1"), record("2", is_trusted=False)])

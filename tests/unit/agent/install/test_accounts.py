@@ -12,7 +12,7 @@ from nodebake.builder.model.cluster import User
 from nodebake.builder.render.machine import accounts_file
 from nodebake.builder.render.overlays import OVERLAYS
 from nodebake.protocol import os_image, paths
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.facts import LOGINS, Topic, login_ids
 from tests.support.generations import FIRST, FORK, NEWEST, REKEYED
 from tests.support.machine import Machine

@@ -63,7 +63,7 @@ def worker(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> Worker:
     machine.install(machine.artifact("a"))
     machine.path(paths.UPDATE_FOLDER).mkdir(exist_ok=True)
     worker = Worker(machine)
-    for module, name in ((prepare, "check_step"), (prepare, "check_descent"), (entry, "check"), (images, "offer")):
+    for module, name in ((prepare, "check_step"), (prepare, "check_ancestry"), (entry, "check"), (images, "offer")):
         monkeypatch.setattr(module, name, Mock())
     monkeypatch.setattr(os_trial, "collect_local_files", lambda system, slot: slot.image.parts)
     monkeypatch.setattr(blobs, "fetch_to", worker.fetch)

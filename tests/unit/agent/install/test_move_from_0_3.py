@@ -14,15 +14,15 @@ from nodebake.agent.cli import main as cli
 from nodebake.agent.content.client import NotFoundError
 from nodebake.agent.content.index import FINISHED, OFFERED, PREVIOUS, Entry, bundles_for_catch_up
 from nodebake.agent.host import generations
-from nodebake.agent.install import cluster_record, generation_store, main, move_from_0_3
+from nodebake.agent.install import generation_record, generation_store, main, move_from_0_3
 from nodebake.agent.install.artifact import Artifact, Reason
 from nodebake.agent.kube import masters
 from nodebake.agent.volumes import directory
 from nodebake.protocol import manifest, paths
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.errors import InstallError, UpdateError
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.record import Finished
+from nodebake.protocol.generation_record import Finished
 from nodebake.protocol.rollout import Rollout, RolloutState
 from nodebake.protocol.rotation import Keys, RotationStep
 from nodebake.protocol.target import latest
@@ -57,7 +57,7 @@ def old(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> Machine:
 
 
 def is_unconverted(machine: Machine) -> bool:
-    return len(generation_store.earlier(machine.system)) == 2 and not machine.system.exists(paths.CLUSTER_RECORD)
+    return len(generation_store.earlier(machine.system)) == 2 and not machine.system.exists(paths.GENERATION_RECORD)
 
 
 def as_control_plane(machine: Machine) -> Artifact:
@@ -204,7 +204,7 @@ class Cluster:
         monkeypatch.setattr(move_from_0_3, "get_object", lambda *_: config_map)
         monkeypatch.setattr(move_from_0_3, "local_client", lambda _: self)
         monkeypatch.setattr(masters, "connect", lambda _: nullcontext(self.api))
-        monkeypatch.setattr(cluster_record, "ask_etcd", lambda _: Mock(member=self.etcd))
+        monkeypatch.setattr(generation_record, "ask_etcd", lambda _: Mock(member=self.etcd))
         monkeypatch.setattr(time, "sleep", Mock())
 
     def send(self, method: str, path: str) -> bytes:

@@ -10,7 +10,7 @@ from nodebake.agent.status import target
 from nodebake.protocol import choices, paths
 from tests.support.machine import Machine
 
-STOPPING = [paths.HIGHEST_GENERATION, paths.CLUSTER_RECORD, paths.REMOVED_LOGINS, choices.DISKS_FILE.name]
+STOPPING = [paths.HIGHEST_GENERATION, paths.GENERATION_RECORD, paths.REMOVED_LOGINS, choices.DISKS_FILE.name]
 OTHERS = [paths.ORIGINAL_SYSCTLS, paths.FINISHED_GENERATION, choices.SITE_FILE.name]
 
 
@@ -47,7 +47,7 @@ def test_an_artifact_with_an_unreadable_generation_is_refused(machine: Machine) 
     assert machine.release == "a"
 
 
-@pytest.mark.parametrize("name", [paths.HIGHEST_GENERATION, paths.CLUSTER_RECORD, choices.SITE_FILE.name])
+@pytest.mark.parametrize("name", [paths.HIGHEST_GENERATION, paths.GENERATION_RECORD, choices.SITE_FILE.name])
 def test_status_names_the_file(machine: Machine, name: str) -> None:
     machine.write(name, "{")
     [warning] = target.state(machine.system)[1]

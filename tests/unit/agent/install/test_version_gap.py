@@ -13,7 +13,7 @@ from nodebake.agent.update import progress
 from nodebake.builder.render import overlays
 from nodebake.builder.util.installation import PACKAGE
 from nodebake.protocol import paths
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.rollout import Rollout
 from nodebake.protocol.target import Build, ClusterTarget

@@ -14,7 +14,7 @@ from nodebake.agent.host.system import System
 from nodebake.agent.restore import bundles
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 
 NOW = datetime(2027, 1, 1, tzinfo=UTC)
 
@@ -29,7 +29,7 @@ def test_a_blob_that_the_local_disk_cannot_take_is_reported(
     write_atomic(system.path(paths.BACKUP_TARGET), "")
     write_atomic(system.path(paths.UPLOAD_RESULT), "{}")
     newest = retention.next_backup(set(), NOW, 0xA, is_before_update=False)
-    index = bundles.Index("uid", ClusterRecord(), {FINISHED: Entry(1, "model", {"model": size})}, 2)
+    index = bundles.Index("uid", GenerationRecord(), {FINISHED: Entry(1, "model", {"model": size})}, 2)
     content = Mock(stream=Mock(side_effect=OSError(errno.EIO, "Input/output error")))
     monkeypatch.setattr(uploads, "_synchronize", Mock())
     monkeypatch.setattr(target_owner, "require_own", Mock())

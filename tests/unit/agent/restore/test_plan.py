@@ -16,10 +16,10 @@ from nodebake.agent.host.system import System
 from nodebake.agent.restore import control_planes, plan, typed_target
 from nodebake.agent.restore.bundles import Index
 from nodebake.protocol import paths
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.claims import Kind
-from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.record import ClusterRecord, Finished
+from nodebake.protocol.generation_record import Finished, GenerationRecord
 from nodebake.protocol.rotation import Keys
 from nodebake.protocol.target import Build, ClusterTarget
 from tests.support.generations import FIRST, FORK, NEWEST
@@ -27,7 +27,7 @@ from tests.support.generations import FIRST, FORK, NEWEST
 NOON = datetime(2027, 1, 1, 12, tzinfo=UTC)
 BACKUPS = [uploads.Copy("c1", Backup(0, NOON + timedelta(hours=hours), 0xAB, False), 1) for hours in (-6, 0)]
 UPDATED = ClusterTarget.first(Build(FIRST.generation)).moved_to(Build(NEWEST.generation), NOON.timestamp() - 60)
-RECORD = ClusterRecord(NEWEST, UPDATED, Finished(NEWEST.generation, Keys(), {}))
+RECORD = GenerationRecord(NEWEST, UPDATED, Finished(NEWEST.generation, Keys(), {}))
 INDEX = Index("uid", RECORD, {}, NEWEST.generation.number)
 
 

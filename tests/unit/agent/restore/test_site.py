@@ -18,19 +18,19 @@ from nodebake.agent.etcd import backups, database
 from nodebake.agent.etcd.client import EtcdError
 from nodebake.agent.host import generations
 from nodebake.agent.host.system import System
-from nodebake.agent.install import cluster_record
+from nodebake.agent.install import generation_record
 from nodebake.agent.restore import bundles, control_planes, progress, site
 from nodebake.agent.restore.progress import Progress
 from nodebake.agent.restore.site_claims import Fate, Outcome, SiteClaims
 from nodebake.agent.update.machine import behind
 from nodebake.protocol import paths
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.record import ClusterRecord, Finished
+from nodebake.protocol.generation_record import Finished, GenerationRecord
 from nodebake.protocol.rotation import Keys
 from tests.support.generations import FIRST, NEWEST, target_after
 
-INDEX = bundles.Index("uid", ClusterRecord(), {"update/finished": Mock()}, NEWEST.generation.number)
+INDEX = bundles.Index("uid", GenerationRecord(), {"update/finished": Mock()}, NEWEST.generation.number)
 OPTIONS = site.Options("", "", (), dry_run=False, yes=True)
 
 
@@ -81,7 +81,7 @@ def test_a_damaged_bundle_stops_only_a_machine_that_needs_it(
 @pytest.mark.parametrize("is_restored", [False, True])
 def test_workers_are_admitted_only_after_a_restore_of_etcd(steps: Mock, tmp_path: Path, is_restored: bool) -> None:
     system = System(tmp_path)
-    generations.remember(system, ClusterRecord(target=replace(target_after("2"), is_restored=is_restored)))
+    generations.remember(system, GenerationRecord(target=replace(target_after("2"), is_restored=is_restored)))
     site._restore_applications(system, steps.catalog, Progress("backup"), OPTIONS)
     assert steps.nodes.bring_back.called == is_restored
 
@@ -101,7 +101,7 @@ def test_the_hooks_wait_for_the_pods_of_restored_claims(
     ]
     steps.settle.side_effect = [steps.settle.return_value, Outcome("shop/lost", Fate.LEFT_OUT, "left out")]
     system = System(tmp_path)
-    generations.remember(system, ClusterRecord(target=replace(target_after("2"), is_restored=True)))
+    generations.remember(system, GenerationRecord(target=replace(target_after("2"), is_restored=True)))
     site._restore_applications(system, steps.catalog, Progress("backup"), OPTIONS)
     assert steps.claims.call_count == 1 + checks
 
@@ -135,7 +135,7 @@ def test_the_remedies_keep_the_options(steps: Mock, tmp_path: Path, monkeypatch:
     assert (again.target, again.copy_id, again.absent) == (options.target, options.backup, options.omitted)
 
     target = replace(target_after("2"), is_restored=True, is_finished=False)
-    monkeypatch.setattr(cluster_record, "synchronize", lambda system: ClusterRecord(target=target))
+    monkeypatch.setattr(generation_record, "synchronize", lambda system: GenerationRecord(target=target))
     with redirect_stdout(io.StringIO()) as output:
         site._confirm_target(System(tmp_path), options, [])
     commands = re.findall(r"sudo nodebake (update [^`\n]*)", output.getvalue())
@@ -152,7 +152,7 @@ def test_no_rollout_waits_for_the_pods_of_a_claim_that_is_left_out(
     steps.claims.return_value = [bound_claims.Claim("shop/cache", {}, {}, [pod], Mock())]
     monkeypatch.setattr(site.LocalVolume, "of", lambda volume: Mock(node="w1"))
     target = replace(target_after("2"), is_restored=True)
-    monkeypatch.setattr(cluster_record, "synchronize", lambda system: ClusterRecord(target=target))
+    monkeypatch.setattr(generation_record, "synchronize", lambda system: GenerationRecord(target=target))
     install(monkeypatch, FIRST)
     monkeypatch.setattr(site, "subprocess", steps.subprocess)
     steps.subprocess.run.return_value.returncode = 0
@@ -163,7 +163,7 @@ def test_no_rollout_waits_for_the_pods_of_a_claim_that_is_left_out(
 
 @pytest.mark.parametrize("plans", ["2", "2 2?"])
 def test_a_repetition_succeeds_only_after_the_rollout(monkeypatch: pytest.MonkeyPatch, plans: str) -> None:
-    monkeypatch.setattr(cluster_record, "synchronize", lambda system: ClusterRecord(target=target_after(plans)))
+    monkeypatch.setattr(generation_record, "synchronize", lambda system: GenerationRecord(target=target_after(plans)))
     with pytest.raises(AgentError, match="the rollout has not finished") if "?" in plans else nullcontext():
         site._confirm_target(Mock(), OPTIONS, [])
 
@@ -213,7 +213,7 @@ def test_a_backup_of_etcd_needs_a_trusted_key_and_its_generation(
     answer: str,
     problem: str,
 ) -> None:
-    record = ClusterRecord(finished=Finished(NEWEST.generation, Keys(), {}))
+    record = GenerationRecord(finished=Finished(NEWEST.generation, Keys(), {}))
     values = {b"/nodebake/record": zlib.compress(record.to_json().encode())}
     monkeypatch.setattr(database, "value_of", lambda snapshot, key: values[key])
     monkeypatch.setattr(database, "installation", lambda snapshot: INDEX.installation)
@@ -225,6 +225,6 @@ def test_a_backup_of_etcd_needs_a_trusted_key_and_its_generation(
         control_planes._verify(Mock(), Path("backup"), INDEX)
     if not problem:
         assert "key rotation" not in caplog.text
-        rotated = ClusterRecord(finished=Finished(NEWEST.generation, Keys(["first"]), {}))
+        rotated = GenerationRecord(finished=Finished(NEWEST.generation, Keys(["first"]), {}))
         control_planes._verify(Mock(), Path("backup"), replace(INDEX, record=rotated))
         assert "replace the keys once more" in caplog.text

@@ -12,14 +12,14 @@ from nodebake.agent.content.index import FINISHED, OFFERED, STARTED
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.identity import Machine
 from nodebake.agent.host.system import System
-from nodebake.agent.install import cluster_record
+from nodebake.agent.install import generation_record
 from nodebake.agent.update.machine import behind, early_keys, offers
 from nodebake.agent.update.machine.behind import Installed, reason
 from nodebake.agent.update.machine.catch_up import CatchUp, is_suitable
 from nodebake.protocol import paths
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.record import ClusterRecord, Finished
+from nodebake.protocol.generation_record import Finished, GenerationRecord
 from nodebake.protocol.rotation import ENCRYPTION, Keys, RotationStep
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.update_round import UpdateRound
@@ -100,10 +100,10 @@ def test_a_new_control_plane_serves_only_with_keys_that_its_peers_accept(
     write_atomic(system.path(paths.API_SERVERS), "control-2 192.0.2.2\n")
     if is_new:
         write_atomic(system.path(paths.NEW_MACHINE), "")
-    record = ClusterRecord(
+    record = GenerationRecord(
         None, ClusterTarget.first(Build(Generation(0))), Finished(Generation(0), Keys(["first"]), {})
     )
-    monkeypatch.setattr(cluster_record, "synchronize", Mock(return_value=record))
+    monkeypatch.setattr(generation_record, "synchronize", Mock(return_value=record))
     monkeypatch.setattr("ssl.create_default_context", Mock())
     monkeypatch.setattr("socket.create_connection", MagicMock(side_effect=None if peer_serves else OSError))
     monkeypatch.setattr(Client, "call", Mock(side_effect=[peer_round] * 2))
@@ -145,8 +145,8 @@ def problem_of(worker: Worker, patch: pytest.MonkeyPatch, finished: UpdateRound)
     worker.write(paths.NODE_JSON, json.dumps({"node": "control-1", "role": "control-plane", "arch": "amd64"}))
     worker.write(paths.KEY_STATE, json.dumps(KEYS._asdict()))
     target = ClusterTarget.first(Build(finished.generation, kubernetes=finished.versions["kubernetes"]))
-    record = ClusterRecord(Head(finished.lineage), target, Finished(finished.generation, KEYS, finished.versions))
-    patch.setattr(cluster_record, "synchronize", Mock(return_value=record))
+    record = GenerationRecord(Head(finished.lineage), target, Finished(finished.generation, KEYS, finished.versions))
+    patch.setattr(generation_record, "synchronize", Mock(return_value=record))
     patch.setattr(offers, "find", Mock(return_value=[offers.Offer(FINISHED, finished, Mock())]))
     for name in ("run", "record_installation"):
         patch.setattr(f"nodebake.agent.update.machine.catch_up.{name}", Mock())

@@ -37,6 +37,6 @@ def test_a_rollback_offers_new_machines_only_a_round_that_had_finished(
     for name in ("catch_up", "masters", "key_rotation"):
         monkeypatch.setattr(commit, name, MagicMock())
     answer = Mock(record=Mock(finished=Mock(generation=finished)))
-    monkeypatch.setattr(commit, "cluster_record", Mock(ask_etcd=lambda system: answer))
+    monkeypatch.setattr(commit, "generation_record", Mock(ask_etcd=lambda system: answer))
     list(commit.finish_keys(System(), Rollout("digest", 7, 1.0, 10, 60, is_rollback=True), Mock(generation=7)))
     assert vars(commit)["catch_up"].record_finished.called == (finished == 7)

@@ -11,19 +11,19 @@ import pytest
 from nodebake.agent.content.client import ContentError
 from nodebake.agent.host import generations
 from nodebake.agent.host.identity import Machine
-from nodebake.agent.install import cluster_record, entry, generation_store, kept_downloads
+from nodebake.agent.install import entry, generation_record, generation_store, kept_downloads
 from nodebake.agent.install.artifact import Reason
 from nodebake.agent.update import progress
 from nodebake.agent.update.machine import activation
 from nodebake.agent.update.machine.follower import Follower
-from nodebake.agent.update.machine.prepare import check_descent, download
+from nodebake.agent.update.machine.prepare import check_ancestry, download
 from nodebake.agent.update.machine.probe import HealthProblem
 from nodebake.protocol import paths
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.errors import InstallError, UpdateError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import CA, Keys, RotationStep
@@ -131,10 +131,10 @@ def test_only_a_started_rollout_makes_a_machine_refuse_other_updates(worker: Wor
     manifest = replace(MANIFEST, lineage=NEWEST.lineage)
     for state in (RolloutState.OFFERED, RolloutState.ABORTED):  # a dry run
         worker.act(replace(WAITING, state=state), manifest)
-    check_descent(worker.system, replace(MANIFEST, lineage=other.lineage))
+    check_ancestry(worker.system, replace(MANIFEST, lineage=other.lineage))
     worker.act(WAITING, manifest)
     with pytest.raises(UpdateError, match="git pull"):
-        check_descent(worker.system, replace(MANIFEST, lineage=other.lineage))
+        check_ancestry(worker.system, replace(MANIFEST, lineage=other.lineage))
 
 
 def test_the_report_asks_for_the_drain_that_the_preparation_has_found(worker: Worker) -> None:
@@ -256,8 +256,8 @@ def test_downloads_are_kept_only_until_their_activation(worker: Worker) -> None:
 def test_a_control_plane_follows_only_a_target_from_etcd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     system = Worker(tmp_path).system
     follower = Follower(system, Machine(node="worker-1", role="control-plane"), Mock())
-    answer = cluster_record.Answer(Mock(), ClusterRecord(generations.highest(system), UPDATE), "1", "")
-    monkeypatch.setattr(cluster_record, "ask_etcd", Mock(return_value=answer))
+    answer = generation_record.Answer(Mock(), GenerationRecord(generations.highest(system), UPDATE), "1", "")
+    monkeypatch.setattr(generation_record, "ask_etcd", Mock(return_value=answer))
     with pytest.raises(ContentError, match="etcd confirms"):
         follower.act(ROLLBACK, MANIFEST, [])
     assert generations.record(system).target == UPDATE

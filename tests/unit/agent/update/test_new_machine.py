@@ -8,11 +8,11 @@ import pytest
 from nodebake.agent.content.client import ContentError
 from nodebake.agent.content.index import FINISHED, STARTED
 from nodebake.agent.host.identity import Machine
-from nodebake.agent.install import accounts, cluster_record, generation_store, removed_logins
+from nodebake.agent.install import accounts, generation_record, generation_store, removed_logins
 from nodebake.agent.update.machine import behind, catch_up, new_machine, offers
 from nodebake.agent.update.machine.offers import Offer
 from nodebake.protocol import paths
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.errors import UpdateError
 from tests.support.follower import MANIFEST, Worker
 from tests.support.generations import ADOPTION, FIRST, FORK, NEWEST, REKEYED
@@ -30,7 +30,7 @@ def installed(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> Mock:
     worker.write(paths.NODE_JSON, '{"node": "worker-1", "role": "worker"}')
     directory = Mock(digest="old-files", node_files=worker.system)
     monkeypatch.setattr(generation_store, "linked", lambda system, link: directory)
-    monkeypatch.setattr(cluster_record, "find_newest", lambda system: None)
+    monkeypatch.setattr(generation_record, "find_newest", lambda system: None)
     return directory
 
 
@@ -54,7 +54,7 @@ def test_only_a_finished_descendant_is_chosen(
     expected: Head | None,
 ) -> None:
     worker.write(paths.GENERATION, iso.lineage.to_json())
-    monkeypatch.setattr(cluster_record, "find_newest", lambda system: cluster)
+    monkeypatch.setattr(generation_record, "find_newest", lambda system: cluster)
     chosen = new_machine.choose(worker.system, Machine(node="worker-1", role="worker"), available)
     assert (chosen and chosen.generation) == (expected and expected.generation)
 

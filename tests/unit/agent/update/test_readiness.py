@@ -8,14 +8,14 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.controller import inventory_configmap, object_record
-from nodebake.agent.controller.charts import ledger
+from nodebake.agent.controller.charts import managed_releases
 from nodebake.agent.host.system import System
 from nodebake.agent.kube import masters
 from nodebake.agent.status.target import pause_warnings
 from nodebake.agent.update import progress
 from nodebake.agent.update.coordinator import listing, readiness, transitions
 from nodebake.agent.update.coordinator.scheduler import Observation, Readiness, advance
-from nodebake.protocol import consent, workloads
+from nodebake.protocol import approvals, workloads
 from nodebake.protocol.generation import Generation
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.target import Build, ClusterTarget
@@ -197,7 +197,7 @@ def test_a_rollback_deletes_only_the_pods_that_block_a_stateful_set(monkeypatch:
         status = {"conditions": [{"type": "Ready", "status": str(state == "ready")}]}
         pods.append({"metadata": metadata, "spec": {"nodeName": state}, "status": status})
     monkeypatch.setattr(inventory_configmap, "get", lambda api: None)
-    monkeypatch.setattr(ledger, "get", Mock())
+    monkeypatch.setattr(managed_releases, "get", Mock())
     monkeypatch.setattr(object_record, "get", lambda api: Mock(entries={}))
     monkeypatch.setattr(readiness, "_deployed", lambda *_: [workload])
     monkeypatch.setattr(listing, "with_pods", lambda *_: [(workload, pods)])
@@ -225,6 +225,6 @@ REVOCATIONS = {"RoleBinding.rbac.authorization.k8s.io shop/old": "uid", "etcd me
 def test_force_removes_nothing_whose_replacement_may_have_failed(blocked, seen, allowed) -> None:
     confirmed = transitions.confirm(VERIFYING, REMOVALS | REVOCATIONS, 100)
     committing = advance(replace(confirmed, is_forced=True, **blocked), seen)
-    assert consent.allowed(committing, 101, REMOVALS | REVOCATIONS) == list(allowed)
+    assert approvals.allowed(committing, 101, REMOVALS | REVOCATIONS) == list(allowed)
     is_named = "a replacement may have failed: Deployment.apps shop/old, Helm release shop/old" in committing.warning
     assert is_named == (allowed == REVOCATIONS)

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.controller import inventory_configmap, object_record
-from nodebake.agent.controller.charts import ledger
+from nodebake.agent.controller.charts import managed_releases
 from nodebake.agent.controller.object_record import AppliedObject, ObjectRecord
 from nodebake.agent.kube.client import Api
 from nodebake.agent.kube.resources import NODES
@@ -72,7 +72,7 @@ def test_the_readiness_check_lists_once(monkeypatch: pytest.MonkeyPatch, count: 
         entries[f"DaemonSet.apps kube-system/{name}"] = AppliedObject(f"{DAEMON_SETS}/{name}", "", "operator")
     monkeypatch.setattr(object_record, "get", lambda api: ObjectRecord(entries))
     monkeypatch.setattr(inventory_configmap, "get", lambda api: None)
-    monkeypatch.setattr(ledger, "get", lambda api: Mock(releases={}))
+    monkeypatch.setattr(managed_releases, "get", lambda api: Mock(releases={}))
     monkeypatch.setattr(readiness, "get_object", lambda *_: {})
     result = readiness._check(api, Mock(is_rollback=False), 0, {})
     assert (len(result.unready), len(result.excused)) == (count - excused, excused)

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.controller import object_record
-from nodebake.agent.controller.charts import ledger
+from nodebake.agent.controller.charts import managed_releases
 from nodebake.agent.kube.client import ApiError
 from nodebake.agent.update import progress
 from nodebake.agent.update.command import control, removal_plan
@@ -58,7 +58,7 @@ def test_an_unreadable_rollout_does_not_stop_a_rollback(site: Site) -> None:
     assert site.cluster.rollout.is_rollback
 
 
-@pytest.mark.parametrize("name", [object_record.NAME, ledger.NAME])
+@pytest.mark.parametrize("name", [object_record.NAME, managed_releases.NAME])
 def test_without_a_readable_record_of_objects_only_the_machines_go_back(
     name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

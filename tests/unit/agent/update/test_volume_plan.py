@@ -13,8 +13,8 @@ from nodebake.agent.backup.hold_owner import Hold, Owner
 from nodebake.agent.update.command import control, image_plan, offer, volume_plan
 from nodebake.agent.update.command import main as command
 from nodebake.protocol import facts, paths
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.claims import Method
-from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.facts import DENIED, LOGINS, Facts, Topic
 from nodebake.protocol.rotation import CA, Keys, RotationStep

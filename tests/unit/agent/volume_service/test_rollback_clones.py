@@ -32,7 +32,7 @@ from nodebake.agent.volumes.directory import Directory, LocalVolume
 from nodebake.protocol import paths
 from nodebake.protocol.claims import Kind
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 from tests.support import local_volumes
 from tests.support.generations import target_after
 
@@ -102,7 +102,7 @@ class Node:
 
     def after(self, plans):
         """Return the names that remain after these plans."""
-        write_atomic(self.system.path(paths.CLUSTER_RECORD), ClusterRecord(target=target_after(plans)).to_json())
+        write_atomic(self.system.path(paths.GENERATION_RECORD), GenerationRecord(target=target_after(plans)).to_json())
         assert generations.record(self.system).target
         self.expiry.reconcile()
         return self.names()

@@ -9,7 +9,7 @@ from nodebake.builder.clusterfile.validation import CONTROL_PLANE_TAINT
 from nodebake.builder.commands import diff
 from nodebake.builder.site import history
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol import descent
+from nodebake.protocol import ancestry
 from tests.support import runbook
 from tests.support.build_host import FILE, Host
 
@@ -34,7 +34,7 @@ def choose(text: str, line: str) -> str:
 def changed_machines(host: Host, text: str) -> list[str]:
     """Build, and return the plan's lines about changed machines."""
     new = history.recorded(host.record(host.file("ha.yaml", text)))
-    plan = descent.describe(*(descent.Head(state.lineage, state.facts) for state in (new, new.parent)))
+    plan = ancestry.describe(*(ancestry.Head(state.lineage, state.facts) for state in (new, new.parent)))
     return [line for line in plan if line.startswith("changed machines")]
 
 

@@ -78,7 +78,7 @@ def test_the_next_step_fits_the_generation(tmp_path: Path) -> None:
     bundle.parent.mkdir()
     bundle.touch()
     assert bundle.name not in report.up_to_date(second), "it may be the bundle of a discarded build"
-    handover.write(second, handover.parts_in([handover.receipt(second, [bundle])]))
+    handover.write(second, handover.parts_in([handover.checksums(second, [bundle])]))
     handover.current_files.cache_clear()
     assert "build/updates there, and run kubectl nodebake update ha-update-2.tar" in report.up_to_date(second)
 

@@ -11,7 +11,7 @@ from nodebake.builder.commands.reveal import reveal
 from nodebake.builder.site import history
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import facts, paths
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 from tests.support import samples
 from tests.support.build_host import FILE, Host
 from tests.support.cluster_files import merged

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.controller import inventory_configmap
-from nodebake.agent.controller.charts import ledger
+from nodebake.agent.controller.charts import managed_releases
 from nodebake.builder.lab.rehearsal.settling import Settling
 from nodebake.builder.lab.rehearsal.verdicts import SiteState, Snapshot, Status, Verdict, job_of
 from nodebake.builder.model.cluster import HelmChart, LocalVolume, Registry
@@ -265,17 +265,20 @@ def test_a_budget_is_strict_if_all_replicas_do_not_satisfy_it(
 
 
 def test_the_controllers_records_are_understood() -> None:
-    def release(outcome: ledger.Outcome, *objects: Json) -> tuple[Status, str]:
+    def release(outcome: managed_releases.Outcome, *objects: Json) -> tuple[Status, str]:
         api = Mock(**{"call.return_value": {"metadata": {"resourceVersion": "1"}}})
-        ledger.put(api, ledger.Ledger(releases={"shop/shop": outcome}))
+        managed_releases.put(api, managed_releases.ManagedReleases(releases={"shop/shop": outcome}))
         return judge(api.call.call_args.args[2], *objects)["Helm release shop/shop"][:2]
 
     assert [row.status for row in judge().values()] == [WAITING, WAITING]
-    assert release(ledger.Outcome("digest")) == (READY, "installed")
-    assert release(ledger.Outcome(error="refused")) == (FAILED, "refused")
-    assert release(ledger.Outcome(), item("Job"), FAILED_ATTEMPT) == (WAITING, "Helm is running")
+    assert release(managed_releases.Outcome("digest")) == (READY, "installed")
+    assert release(managed_releases.Outcome(error="refused")) == (FAILED, "refused")
+    assert release(managed_releases.Outcome(), item("Job"), FAILED_ATTEMPT) == (WAITING, "Helm is running")
     hook = item("Job", metadata={"annotations": {"helm.sh/hook": "pre-install"}})
-    assert release(ledger.Outcome(), hook, FAILED_ATTEMPT) == (FAILED, "the hook Job shop/a does not complete")
+    assert release(managed_releases.Outcome(), hook, FAILED_ATTEMPT) == (
+        FAILED,
+        "the hook Job shop/a does not complete",
+    )
     inventory = Mock(document=b"{}", generation=1)
     record = inventory_configmap.InventoryRecord(inventory, refused={"Issuer a": "denied"}, deployed=inventory)
     rows = judge(inventory_configmap.config_map(record))

@@ -9,8 +9,8 @@ from nodebake.builder.commands import report
 from nodebake.builder.site import certificate_dates, history, inputs, iso_renewal
 from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.prepare import prepare_build
-from nodebake.protocol import deadlines, descent, facts
-from nodebake.protocol.descent import Head
+from nodebake.protocol import ancestry, deadlines, facts
+from nodebake.protocol.ancestry import Head
 from tests.support.build_host import FILE, NOW, Host
 from tests.support.certificates import private_ca
 
@@ -42,11 +42,11 @@ def test_a_renewal_is_an_update_that_revokes_nothing(host: Host) -> None:
     old = head(first)
     new = head(second)
     assert (old.generation.number, new.generation.number) == (1, 2)
-    assert descent.describe(new, old)[1:] == [
+    assert ancestry.describe(new, old)[1:] == [
         "renewed certificates: admin.conf, control-1 (until 2032-11-21)",
         "take the renewed kubeconfigs from the build host: the old ones work only until they expire",
     ]
-    assert descent.bundle_refusal(new, old) is None
+    assert ancestry.bundle_refusal(new, old) is None
     assert not facts.revokes(old.facts, new.facts) and not old.merge(new).facts.get(facts.REVOKED)
     assert inputs.admins(second) != inputs.admins(first), "admin.conf is written again"
     assert history.lineage(second, second.cluster.node("worker-1")).generation.number == 1
@@ -62,7 +62,7 @@ def test_new_keys_are_no_renewal(host: Host) -> None:
     renewed = build_on(host, 200)
     old = head(renewed)
     renewed.rekey(["control-1"])
-    assert not [line for line in descent.describe(head(build_on(host, 201)), old) if "certificates" in line]
+    assert not [line for line in ancestry.describe(head(build_on(host, 201)), old) if "certificates" in line]
 
 
 def test_the_summary_names_the_dates_for_a_person(host: Host) -> None:

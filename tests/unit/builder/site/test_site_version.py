@@ -10,7 +10,7 @@ from nodebake.builder.commands.validate import run_checks
 from nodebake.builder.site import facts, history, site_version
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol import descent
+from nodebake.protocol import ancestry
 from tests.conftest import copy_project
 from tests.support.build_host import FILE, Host
 
@@ -75,7 +75,7 @@ def test_the_refusal_precedes_changes_of_the_site_and_errors_about_new_keys(tmp_
 
 def test_the_plan_names_the_version(tmp_path: Path) -> None:
     histories = [history.recorded(build_with(version, tmp_path)) for version in ("1.2.0", "1.3.0")]
-    old, new = (descent.Head(recorded.lineage, recorded.facts) for recorded in histories)
-    plan = descent.describe(new, old)
+    old, new = (ancestry.Head(recorded.lineage, recorded.facts) for recorded in histories)
+    plan = ancestry.describe(new, old)
     assert plan[0] == "built with Nodebake 1.3.0"
     assert "changed programs: nodebake (1.2.0 -> 1.3.0)" in plan

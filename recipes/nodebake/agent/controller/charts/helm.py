@@ -28,7 +28,7 @@ from ...kube.client import Api, ApiError, get_object
 from ...kube.client_certificates import Authority, issue
 from .. import definitions, inventory_configmap
 from . import kept_data, leftovers
-from .ledger import Outcome
+from .managed_releases import Outcome
 from .records import HelmError, ReleaseRecords, is_adopted, is_manual
 from .release_rollback import ReleaseRollback
 from .releases import HelmRelease
@@ -55,7 +55,7 @@ class Helm:
         runtime: Folder in memory, for the certificate and the values.
         api: A client that may read and change all objects.
         heartbeat: Called before Helm starts, and then every HEARTBEAT_S. An exception from the function ends Helm.
-        consent: Rollout.consent of the running rollout.
+        approved: Rollout.consent of the running rollout.
     """
 
     program: Path
@@ -64,7 +64,7 @@ class Helm:
     runtime: Path
     api: Api
     heartbeat: Callable[[], None]
-    consent: Mapping[str, str] = field(default_factory=dict)
+    approved: Mapping[str, str] = field(default_factory=dict)
 
     def install(self, release: HelmRelease) -> None:
         """Install or upgrade a release. Helm waits for the chart's hooks, but not for its pods.
@@ -102,7 +102,7 @@ class Helm:
         try:
             rollback = ReleaseRollback(self.api, title, undo)
             records = rollback.records
-            with self._following_up(title), rollback.prepared(self.consent) as revision:
+            with self._following_up(title), rollback.prepared(self.approved) as revision:
                 self._keep_data(StoredRelease(self.api, title), "rollback")
                 options = ["--server-side=true", "--force-conflicts", "--history-max=0"]
                 options += [] if runs_hooks else ["--no-hooks"]
@@ -173,7 +173,7 @@ class Helm:
             rendered = self.render(release, is_upgrade=is_upgrade)
             kept_data.check_keys(self.api, before, rendered)
             for item in filter(definitions.is_definition, rendered):
-                definitions.prepare(self.api, item, self.consent, self.heartbeat)
+                definitions.prepare(self.api, item, self.approved, self.heartbeat)
         except AgentError as error:
             raise HelmError(str(error)) from error
 

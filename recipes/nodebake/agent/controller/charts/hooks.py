@@ -22,9 +22,9 @@ from nodebake.protocol.workloads import condition, container_statuses, seconds
 
 from ...host.log import printable
 from ...kube.client import Api, get_object
-from . import ledger
+from . import managed_releases
 from .helm import without_values
-from .ledger import HookRun
+from .managed_releases import HookRun
 from .records import HelmError, ReleaseRecords, has_succeeded
 from .stored_release import Revision, named_objects
 
@@ -81,7 +81,7 @@ def of_unfinished_run(api: Api, release: str) -> list[Hook]:
 
 def repeated(api: Api) -> list[Hook]:
     """Return the hooks that have started, and that Helm will run again when it retries the unfinished releases."""
-    unfinished = [release for release, outcome in ledger.get(api).releases.items() if not outcome.digest]
+    unfinished = [release for release, outcome in managed_releases.get(api).releases.items() if not outcome.digest]
     return [hook for release in unfinished for hook in of_unfinished_run(api, release)]
 
 
@@ -91,7 +91,7 @@ def running(api: Api) -> list[Hook]:
 
 
 def follow(api: Api, hooks: Sequence[Hook], run: HookRun, values: str) -> HookRun:
-    """Return a release's entry of the ledger with the progress of these hooks. `values` are hidden in the log."""
+    """Return a release's entry in ManagedReleases with the progress of these hooks. `values` are hidden in the log."""
     if not hooks:
         return run
     last = hooks[-1]
@@ -103,7 +103,7 @@ def follow(api: Api, hooks: Sequence[Hook], run: HookRun, values: str) -> HookRu
 
 
 def judge(hooks: Sequence[Hook], run: HookRun, rollout: Rollout | None) -> HookRun:
-    """Return a release's entry of the ledger before Helm runs, or after Helm has failed. No I/O.
+    """Return a release's entry in ManagedReleases before Helm runs, or after Helm has failed. No I/O.
 
     A new plan or `resume` confirms the hooks that have started so far. The first installation needs no confirmation.
     """

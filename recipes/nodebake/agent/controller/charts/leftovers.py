@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
-from nodebake.protocol.consent import BINDINGS, RELEASE
+from nodebake.protocol.approvals import BINDINGS, RELEASE
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
@@ -79,10 +79,10 @@ def collect(api: Api, before: StoredRelease) -> None:
                 log.debug("cannot follow up on %s: %s", name, error)
 
 
-def clear_the_way(api: Api, release: StoredRelease, consent: Mapping[str, str]) -> None:
+def clear_the_way(api: Api, release: StoredRelease, approved: Mapping[str, str]) -> None:
     """Delete the extensions and failed hooks that a rollback's plan has named, because they may block Helm."""
     for name, entry in find(api, release, release.extensions + release.failed_hooks(), ()).items():
-        if consent.get(name) == entry.uid:
+        if approved.get(name) == entry.uid:
             with suppress(AgentError, TimeoutError):  # usually, the object is gone
                 prune.request_deletion(api, name, entry)
 

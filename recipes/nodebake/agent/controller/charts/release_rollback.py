@@ -16,7 +16,7 @@ from http import HTTPStatus
 from typing import NamedTuple
 
 from nodebake.protocol import kubeyaml
-from nodebake.protocol.consent import RECREATED
+from nodebake.protocol.approvals import RECREATED
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.helm_records import REVISION_LABEL
 from nodebake.protocol.types import Json
@@ -31,7 +31,7 @@ from ..object_rollback import Step
 from ..owned_fields import identity
 from ..server_side_apply import ServerSideApply
 from . import releases
-from .ledger import Ledger, Outcome
+from .managed_releases import ManagedReleases, Outcome
 from .records import ReleaseRecords, is_adopted, is_manual
 from .stored_release import RESOURCE_POLICY, Revision, StoredRelease, annotations_of, keys_of, titles_of
 
@@ -46,7 +46,7 @@ class _SavedRelease(NamedTuple):
         release: Revision.packed of the deployed revision.
         is_manual: Whether an administrator has written that revision.
         earlier: The UIDs of all revisions.
-        digest: The release's digest in the ledger, or None if an update has adopted the release.
+        digest: The release's digest in ManagedReleases, or None if an update has adopted the release.
         objects: The live Secrets and Namespaces of the release.
         authorities: URL path of a webhook configuration -> its CA bundles.
     """
@@ -62,7 +62,7 @@ class _SavedRelease(NamedTuple):
 _SAVED_RELEASE = undo_reader(_SavedRelease)
 
 
-def save(checkpoint: Checkpoint, ledger: Ledger, title: str) -> None:
+def save(checkpoint: Checkpoint, managed: ManagedReleases, title: str) -> None:
     """Save the release NAMESPACE/NAME, unless it has an undo record, or a rollback has to uninstall it.
 
     Also save the objects that have left the cluster file, and are annotated for this release.
@@ -73,7 +73,7 @@ def save(checkpoint: Checkpoint, ledger: Ledger, title: str) -> None:
         live = get_object(api, base.entries[name].path) if base and name in base.entries else {}
         if live and prune.release_of(live["metadata"]) == title:
             checkpoint.save_object(name, live)
-    is_added = title in ledger.releases and not (base and title in releases.digests(base.inventory.document))
+    is_added = title in managed.releases and not (base and title in releases.digests(base.inventory.document))
     records = ReleaseRecords(api, *title.split("/"))
     revisions = records.trusted()
     deployed = [revision for revision in revisions if revision["labels"]["status"] == "deployed"]
@@ -88,7 +88,7 @@ def save(checkpoint: Checkpoint, ledger: Ledger, title: str) -> None:
         release=revision.packed,
         is_manual=is_manual(deployed[-1]),
         earlier=[metadata["uid"] for metadata in revisions],
-        digest=ledger.releases[title].digest if title in ledger.releases and not is_added else None,
+        digest=managed.releases[title].digest if title in managed.releases and not is_added else None,
         objects=[live for path in sorted(paths) if (live := get_object(api, path))],
         authorities={path: _authorities(get_object(api, path)) for path in webhooks},
     )
@@ -102,7 +102,7 @@ class ReleaseRollback:
         records: The release's records.
         stored: The release before the rollback.
         saved: The revision to which the release returns.
-        outcome: The release's entry of the ledger at the checkpoint, or None if an update has adopted the release.
+        outcome: The release's entry in ManagedReleases at the checkpoint, or None if an update has adopted the release.
     """
 
     def __init__(self, api: Api, title: str, undo: Json) -> None:
@@ -173,19 +173,19 @@ class ReleaseRollback:
         return added
 
     @contextmanager
-    def prepared(self, consent: Mapping[str, str]) -> Iterator[int]:
+    def prepared(self, approved: Mapping[str, str]) -> Iterator[int]:
         """Restore what Helm does not, and yield the revision for `helm rollback`.
 
         Helm deletes only the objects of its last record (Helm 4, pkg/action/rollback.go). So the saved copy is followed
         by a record that also names the added objects. Both records exist only while Helm runs.
         """
-        objects = [self._hand_over_keys(step, consent) for step in self.manifest]
+        objects = [self._hand_over_keys(step, approved) for step in self.manifest]
         removed = [identity(item) for item, reason in self.added.values() if not reason]  # whole objects might not fit
         namespace = f"/api/v1/namespaces/{self.records.namespace}"
         if not get_object(self._api, namespace, METADATA):
             self._api.call("POST", "/api/v1/namespaces", {"metadata": {"name": self.records.namespace}})
         for item in self._saved_beside_helm:
-            object_rollback.restore(self._client, item, consent, _MANAGER)
+            object_rollback.restore(self._client, item, approved, _MANAGER)
         version = max((int(metadata["labels"]["version"]) for metadata in self.records.trusted()), default=0) + 1
         result = version + 2
         try:
@@ -195,7 +195,7 @@ class ReleaseRollback:
             self._write(version + 1, version + 1, {"manifest": kubeyaml.dump(objects + removed), "chart": chart})
             self.records.protect()
             for step in self.manifest:
-                step.make_room(self._api, consent)
+                step.make_room(self._api, approved)
             yield version
             self._restore_authorities()
             if self._undo.is_manual:
@@ -225,13 +225,13 @@ class ReleaseRollback:
         rest = {key: value for key, value in item.items() if key not in ("data", "stringData")}
         return rest | {"data": data} if data else rest
 
-    def _hand_over_keys(self, step: Step, consent: Mapping[str, str]) -> Json:
+    def _hand_over_keys(self, step: Step, approved: Mapping[str, str]) -> Json:
         """Return a step's object for Helm, after each generated key has got a field manager of its own.
 
         If such a key were in Helm's manifest, the next upgrade would remove it, or replace it without a check.
         """
         saved = self._saved_objects.get(step.title, {})
-        if saved.get("kind") != "Secret" or f"{RECREATED}{step.title}" in consent:
+        if saved.get("kind") != "Secret" or f"{RECREATED}{step.title}" in approved:
             return step.item
         data = dict(step.item.get("data", {}))
         for key in data.keys() - saved.get("data", {}).keys():

@@ -20,8 +20,8 @@ from nodebake.protocol.types import Json
 from ...host.log import printable
 from ...kube.client import METADATA, METADATA_LIST, Api, get_object, try_call
 from .. import inventory_configmap
-from . import ledger, leftovers, releases
-from .ledger import Outcome
+from . import leftovers, managed_releases, releases
+from .managed_releases import Outcome
 from .records import HelmError, ReleaseRecords, is_gone, stamp_of
 from .state import is_rolled_back, update_command
 from .stored_release import Revision, StoredRelease, chart_of, titles_of
@@ -105,15 +105,15 @@ def adopt(api: Api, namespace: str, items: Iterable[Json]) -> list[str]:
         AgentError: Helm is running, or the API server refuses a request.
         OSError: The API server does not answer.
     """
-    managed = ledger.get(api).releases
+    managed = managed_releases.get(api).releases
     saved_releases = describe_saved(items)
     require_trusted(managed, namespace, saved_releases)
     lines = []
     for saved in saved_releases:
         title = f"{namespace}/{saved.name}"
         if title in managed:
-            # The ledger comes first. Otherwise the controller might stamp a saved record with a later entry.
-            ledger.set_outcome(api, title, Outcome(saved.digest or _UNKNOWN_ENTRY))
+            # ManagedReleases comes first. Otherwise the controller might stamp a saved record with a later entry.
+            managed_releases.set_outcome(api, title, Outcome(saved.digest or _UNKNOWN_ENTRY))
             with suppress(HelmError):  # the restore replaces a record that cannot be parsed
                 before = StoredRelease(api, title)
                 leftovers.record(api, before, before.objects.values(), titles_of(saved.objects))

@@ -14,8 +14,8 @@ from nodebake.protocol.types import Json
 
 from ...kube.client import METADATA_LIST, Api
 from .. import inventory_configmap, object_record
-from . import ledger, releases
-from .ledger import Ledger, Outcome
+from . import managed_releases, releases
+from .managed_releases import ManagedReleases, Outcome
 from .records import ReleaseRecords, is_gone, last_manual, stamp_of
 from .stored_release import read_chart
 
@@ -113,8 +113,8 @@ def update_command(*, is_rolled_back: bool) -> str:
 
 
 def gone_releases(api: Api) -> list[Missing]:
-    """Return the releases that are gone although the ledger lists them, also those that have left the target."""
-    installed = ledger.get(api).installed
+    """Return the releases that are gone although they are managed, also those that have left the target."""
+    installed = managed_releases.get(api).installed
     revisions = _revisions(api) if installed else {}
     return [Missing.of_release(title) for title in installed if is_gone(revisions.get(title, ()))]
 
@@ -134,12 +134,12 @@ def states(api: Api) -> list[State]:
     digests = _target(api)
     if not digests:
         return []
-    stored = ledger.get(api)
+    stored = managed_releases.get(api)
     revisions = _revisions(api)
     return [_state(api, stored, title, digest, revisions.get(title, ())) for title, digest in digests.items()]
 
 
-def _state(api: Api, stored: Ledger, title: str, digest: str, revisions: Sequence[Json]) -> State:
+def _state(api: Api, stored: ManagedReleases, title: str, digest: str, revisions: Sequence[Json]) -> State:
     namespace, name = title.split("/")
     if is_gone(revisions):
         if title in stored.installed:

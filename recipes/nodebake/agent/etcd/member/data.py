@@ -22,7 +22,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from nodebake.protocol import linux, paths
-from nodebake.protocol.consent import RESTORE_STEP
+from nodebake.protocol.approvals import RESTORE_STEP
 from nodebake.protocol.typed_json import Reader, UnreadableRecord
 
 from ...host.files import fsync, write_atomic

@@ -70,7 +70,7 @@ class _Healer:
         if not local.is_running and not is_stuck:
             self._set_problem("")
             return _SHORT_PAUSE_S
-        answers = peers.survey(local, self._credentials)
+        answers = peers.ask_all(local, self._credentials)
         step = decide(local, answers)
         conflict = step.conflict if isinstance(step, KeepRunning) else ""
         is_alone = is_stuck and not any(peer.quorum for peer in answering(answers))

@@ -33,7 +33,7 @@ _MAX_MESSAGE = 1 << 18  # bytes
 _CONNECTIONS = 256  # maximum number of open connections; further connections are closed
 
 
-def survey(local: MemberState, credentials: Credentials) -> dict[str, Answer]:
+def ask_all(local: MemberState, credentials: Credentials) -> dict[str, Answer]:
     """Return peer URL -> answer, for all other machines that this machine or any answering machine knows."""
     answers: dict[str, Answer] = {local.url: local}
     while new := {url for machine in answering(answers) for url in machine.known_urls} - answers.keys():

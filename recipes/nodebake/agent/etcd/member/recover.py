@@ -45,7 +45,7 @@ def recover(name: str, choice: str | None, *, yes: bool, ended: Collection[str])
         EtcdError: The recovery is refused, and nothing has changed. Or not all members have got the data.
     """
     local = observe.state(name, PEER)
-    answers = peers.survey(local, PEER)
+    answers = peers.ask_all(local, PEER)
     machines = [local, *answering(answers)]
     for machine in machines:
         if machine.ending:
@@ -281,7 +281,7 @@ def _wait(name: str, is_done: Callable[[list[MemberState]], bool], seconds: floa
     end = time.monotonic() + seconds
     while True:
         local = observe.state(name, PEER)
-        machines = [local, *answering(peers.survey(local, PEER))]
+        machines = [local, *answering(peers.ask_all(local, PEER))]
         if is_done(machines):
             return machines
         if time.monotonic() > end:

@@ -60,7 +60,7 @@ def _wait(name: str, credentials: Credentials) -> Start:
     while True:
         data.activate_staged()
         local = observe.state(name, credentials)
-        step = decide(local, peers.survey(local, credentials))
+        step = decide(local, peers.ask_all(local, credentials))
         log.debug("next step: %s", step)
         if isinstance(step, Start) and _store_for_start(local, step):
             return step

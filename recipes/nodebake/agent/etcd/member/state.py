@@ -7,8 +7,8 @@ import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from nodebake.protocol import descent
-from nodebake.protocol.descent import Head
+from nodebake.protocol import ancestry
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.typed_json import CHECK_VERSIONS, Reader
 
 
@@ -147,7 +147,9 @@ class MemberState:
     def refusal(self, head: Head | None) -> str:
         """Return why a cluster with this generation refuses the machine's node files, or ""."""
         highest = Head.parse(self.lineage)
-        error = descent.refusal(highest, descent.combine([head, Head.parse(self.cluster_lineage)])) if highest else None
+        error = (
+            ancestry.refusal(highest, ancestry.combine([head, Head.parse(self.cluster_lineage)])) if highest else None
+        )
         return str(error or "")
 
     @property
@@ -235,7 +237,7 @@ class ClusterView:
     @property
     def head(self) -> Head | None:
         """The generation of the Kubernetes cluster, as these machines know it."""
-        head = descent.combine(Head.parse(machine.cluster_lineage) for machine in self.machines)
+        head = ancestry.combine(Head.parse(machine.cluster_lineage) for machine in self.machines)
         for highest in (Head.parse(machine.lineage) for machine in self.machines):
             head = head.advance(highest) if head else highest
         return head
@@ -248,7 +250,7 @@ class ClusterView:
         """
         head = self.head
         other = rival.head
-        is_fork = head and other and (descent.refusal(head, other) or descent.refusal(other, head))
+        is_fork = head and other and (ancestry.refusal(head, other) or ancestry.refusal(other, head))
         numbers = [machine.generation for machine in self.machines if not (is_fork or machine.refusal(head))]
         origins = [machine.record.origin for machine in self.machines]
         return (

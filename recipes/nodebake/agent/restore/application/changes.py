@@ -17,7 +17,7 @@ from nodebake.protocol.types import Json
 from ...backup import namespace_restores
 from ...backup.object_collector import Collector
 from ...controller import object_record, prune
-from ...controller.charts import ledger, saved_releases
+from ...controller.charts import managed_releases, saved_releases
 from ...controller.charts.saved_releases import SavedRelease
 from ...controller.charts.stored_release import annotations_of, titles_of
 from ...controller.data_objects import RBAC, DataObjects, api_group
@@ -72,7 +72,7 @@ class Changes:
         self._saved = saved
         self._namespace = saved.moment.namespace
         self._record = object_record.get(api)
-        self._ledger = ledger.get(api)
+        self._managed = managed_releases.get(api)
         self._owners = {name: release for release in self._trusted() for name in titles_of(release.objects)}
         namespace = self._client.find(saved.items[f"Namespace {self._namespace}"])
         was_deleted = namespace.get("uid") != newest.items[f"Namespace {self._namespace}"]["metadata"]["uid"]
@@ -206,7 +206,7 @@ class Changes:
         managed = {name for name, revision in revisions.items() if revision}
         wanted = {name for name in self._record.wanted if self._record.entries[name].revision == revisions.get(name)}
         for release in self._trusted():
-            outcome = self._ledger.releases.get(f"{self._namespace}/{release.name}")
+            outcome = self._managed.releases.get(f"{self._namespace}/{release.name}")
             if outcome:
                 managed |= titles_of(release.objects)
             if outcome and release.digest and outcome.digest == release.digest:

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from functools import cached_property
 
 from nodebake.protocol import claims
-from nodebake.protocol.consent import RELEASE
+from nodebake.protocol.approvals import RELEASE
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.tables import table
 from nodebake.protocol.types import Json

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from nodebake.protocol import claims
-from nodebake.protocol.consent import RELEASE
+from nodebake.protocol.approvals import RELEASE
 from nodebake.protocol.errors import AgentError, UsageError
 
 from ...backup import choice, downtime, namespace_restores, restore
@@ -15,7 +15,7 @@ from ...backup_store.index import Contents
 from ...backup_store.repository import Copy
 from ...backup_store.target_status import TargetStatus
 from ...controller import object_record
-from ...controller.charts import ledger, saved_releases
+from ...controller.charts import managed_releases, saved_releases
 from ...host.log import printable
 from ...kube.client import Api, get_object
 from . import data, kinds, moments, pods
@@ -91,7 +91,7 @@ def create(api: Api, contents: Contents, options: Options) -> Plan:
         choice.require_newest_moment(contents, TargetStatus.read(api), saved.moment.time, option)
         _require_one_series(history, saved, expected, options.without)
     _check_omissions(saved, options.without)
-    saved_releases.require_trusted(ledger.get(api).releases, options.namespace, saved.releases)
+    saved_releases.require_trusted(managed_releases.get(api).releases, options.namespace, saved.releases)
     progress = Progress(contents.index.id, saved.moment.run, options.keeps_data, list(options.without))
     is_resumed = False
     if earlier and (earlier.target, earlier.run) == (progress.target, progress.run):
@@ -138,7 +138,9 @@ def _expected(api: Api, namespace: str) -> set[str]:
     """Return the titles of the releases and the objects that Nodebake has installed in a namespace."""
     record = object_record.get(api)
     titles = {name for name in record.wanted if record.entries[name].namespace == namespace}
-    return titles | {f"{RELEASE}{name}" for name in ledger.get(api).releases if name.startswith(f"{namespace}/")}
+    return titles | {
+        f"{RELEASE}{name}" for name in managed_releases.get(api).releases if name.startswith(f"{namespace}/")
+    }
 
 
 def _require_one_series(history: History, saved: Saved, expected: Collection[str], without: Sequence[str]) -> None:

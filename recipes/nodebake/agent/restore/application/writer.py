@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from http import HTTPStatus
 
-from nodebake.protocol.consent import BINDINGS
+from nodebake.protocol.approvals import BINDINGS
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 

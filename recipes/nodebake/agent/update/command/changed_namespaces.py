@@ -10,11 +10,11 @@ import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
-from nodebake.protocol.consent import RELEASE
+from nodebake.protocol.approvals import RELEASE
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.target import ClusterTarget
 
-from ...controller.charts import ledger, releases
+from ...controller.charts import managed_releases, releases
 from ...controller.charts.stored_release import StoredRelease
 from ...controller.data_objects import RBAC, api_group
 from ...controller.deployment import Plan
@@ -57,7 +57,7 @@ def _objects(api: Api, desired: DesiredState, target: ClusterTarget) -> Iterator
 
 
 def _releases(api: Api, desired: DesiredState, render: Renderer) -> Iterator[str]:
-    for release in ledger.get(api).differing(releases.digests(desired.inventory.document)):
+    for release in managed_releases.get(api).differing(releases.digests(desired.inventory.document)):
         yield f"{RELEASE}{release}"
         with suppress(AgentError, TimeoutError):  # ReleasePlan names a record that cannot be read
             yield from StoredRelease(api, release).used

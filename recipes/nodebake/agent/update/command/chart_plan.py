@@ -7,7 +7,7 @@ import tarfile
 from collections.abc import Iterable, Iterator
 
 from nodebake.protocol import kubeyaml
-from nodebake.protocol.consent import RELEASE
+from nodebake.protocol.approvals import RELEASE
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 

@@ -13,7 +13,7 @@ from ...etcd.client import EtcdError
 from ...host import identity
 from ...host.log import short_reason
 from ...host.system import System
-from ...install import cluster_record
+from ...install import generation_record
 from ...kube.client import ApiError
 from ..coordinator import readiness, transitions
 from ..coordinator.rollout_configmap import RolloutConfigMap
@@ -71,5 +71,5 @@ def carry_out(
 
     started = control.modify(config_map, begin)  # this write moves the target
     with suppress(EtcdError):  # for control planes without an API server. The others repeat this write
-        cluster_record.synchronize(system, started.target)
+        generation_record.synchronize(system, started.target)
     return started

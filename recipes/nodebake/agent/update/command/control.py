@@ -19,7 +19,7 @@ from ...host import generations
 from ...host.log import abbreviate
 from ...host.question import confirm
 from ...host.system import System
-from ...install import cluster_record, move_from_0_3
+from ...install import generation_record, move_from_0_3
 from ...kube import masters
 from ...kube.client import ApiError
 from ..coordinator import drain, transitions
@@ -103,7 +103,7 @@ def abort(system: System) -> None:
 
 def current_target(system: System, config_map: RolloutConfigMap) -> ClusterTarget:
     """Return the target that the operator has confirmed last."""
-    target = cluster_record.synchronize(system, config_map.confirmed.target if config_map.confirmed else None).target
+    target = generation_record.synchronize(system, config_map.confirmed.target if config_map.confirmed else None).target
     if target is None:
         raise UpdateError("cannot read the target: this machine is not a control plane", "Use a control plane")
     return target

@@ -8,7 +8,7 @@ from nodebake.protocol.errors import AgentError, UpdateError
 from nodebake.protocol.target import ClusterTarget
 
 from ...controller import definitions
-from ...controller.charts import ledger, releases
+from ...controller.charts import managed_releases, releases
 from ...controller.deployment import Plan
 from ...controller.inventory import DesiredState
 from ...controller.recorded_apply import RecordedApply
@@ -43,7 +43,7 @@ class DefinitionPlan:
         self.lines: list[str] = []
         recorded = RecordedApply(api, desired, Plan(target, is_running=False))
         wanted = [item for name, item in desired.objects.items() if recorded.replaces_definition(name)]
-        for release in ledger.get(api).differing(releases.digests(desired.inventory.document)):
+        for release in managed_releases.get(api).differing(releases.digests(desired.inventory.document)):
             try:
                 wanted += filter(definitions.is_definition, render(release))
             except (AgentError, TimeoutError, FileNotFoundError):  # the update may bring a missing kind, or Helm itself

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from nodebake.protocol import descent, facts
-from nodebake.protocol.descent import Head
+from nodebake.protocol import ancestry, facts
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.facts import Facts
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 from nodebake.protocol.target import ClusterTarget
 
 from ...host import generations
 from ...host.system import System
-from ...install import cluster_record
+from ...install import generation_record
 from ..bundle import Bundle
 from .confirmation import Risk
 from .plan import after_rollback
@@ -28,10 +28,10 @@ class FastForward:
 
     def __init__(self, system: System, bundle: Bundle, target: ClusterTarget) -> None:
         self._system = system
-        self._refusal = descent.refusal if target.accepts(bundle.manifest.generation) else descent.bundle_refusal
+        self._refusal = ancestry.refusal if target.accepts(bundle.manifest.generation) else ancestry.bundle_refusal
         self._offered = Head(bundle.manifest.lineage)
         self._cluster = _find(self._system)
-        self._id_to_type = descent.id_to_type(self._offered, self._cluster)
+        self._id_to_type = ancestry.id_to_type(self._offered, self._cluster)
         self._check(self._cluster)
 
     def plan(self, node_files: Mapping[str, bytes], rolled_back_to: Facts | None = None) -> list[str]:
@@ -45,10 +45,10 @@ class FastForward:
         self._check(self._cluster)
         if self._cluster and rolled_back_to is not None:
             running = after_rollback(self._cluster.facts, rolled_back_to)
-            header = descent.describe(self._offered, replace(self._cluster, facts=self._offered.facts))
+            header = ancestry.describe(self._offered, replace(self._cluster, facts=self._offered.facts))
             return header + facts.describe(facts.between(running, self._offered.facts))
         installed = generations.last_finished(self._system) or generations.of_node_files(self._system)
-        return descent.describe(self._offered, self._cluster, installed)
+        return ancestry.describe(self._offered, self._cluster, installed)
 
     @property
     def newest_facts(self) -> Facts:
@@ -76,12 +76,12 @@ class FastForward:
         """
         on_disks = _find(self._system)
 
-        def advance(record: ClusterRecord) -> ClusterRecord:
-            cluster = descent.combine([record.newest, on_disks])
+        def advance(record: GenerationRecord) -> GenerationRecord:
+            cluster = ancestry.combine([record.newest, on_disks])
             self._check(cluster)
-            return replace(record, newest=descent.combine([cluster, self._offered]))
+            return replace(record, newest=ancestry.combine([cluster, self._offered]))
 
-        cluster_record.synchronize(self._system, change=advance)
+        generation_record.synchronize(self._system, change=advance)
 
     def _check(self, cluster: Head | None) -> None:
         if error := self._refusal(self._offered, cluster, self._id_to_type):
@@ -89,5 +89,5 @@ class FastForward:
 
 
 def _find(system: System) -> Head | None:
-    """Like cluster_record.find_newest(), but etcd has to answer."""
-    return descent.combine([cluster_record.synchronize(system).newest, cluster_record.find_newest(system)])
+    """Like generation_record.find_newest(), but etcd has to answer."""
+    return ancestry.combine([generation_record.synchronize(system).newest, generation_record.find_newest(system)])

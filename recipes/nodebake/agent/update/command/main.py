@@ -24,7 +24,7 @@ from ...controller import inventory_configmap
 from ...etcd.member import removal
 from ...host import generations, identity
 from ...host.system import System
-from ...install import cluster_record, move_from_0_3, version_gap
+from ...install import generation_record, move_from_0_3, version_gap
 from ...kube import masters
 from .. import progress
 from ..bundle import open_bundle
@@ -128,7 +128,7 @@ def reapply(system: System, content: Client, options: Options) -> bool:
 def unconfirmed_build(system: System) -> Build | None:
     """Return the generation that all control planes have from ISOs or `nodebake apply`, unless a plan has named it."""
     # The installation may have ended just now.
-    record = catch_up.record_installation(system, cluster_record.synchronize(system))
+    record = catch_up.record_installation(system, generation_record.synchronize(system))
     installed = record.finished
     if installed is None or installed.generation != generations.running(system):  # the record never goes back
         return None

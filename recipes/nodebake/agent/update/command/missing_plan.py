@@ -13,8 +13,8 @@ from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.target import ClusterTarget
 
 from ...controller import object_record
-from ...controller.charts import ledger, releases, state
-from ...controller.charts.ledger import Outcome
+from ...controller.charts import managed_releases, releases, state
+from ...controller.charts.managed_releases import Outcome
 from ...controller.charts.state import REINSTALL, Missing
 from ...controller.checkpoint import Checkpoint, Kind
 from ...controller.deployment import Plan
@@ -48,7 +48,7 @@ class MissingPlan:
         """Add the applications that an update has. Raise UpdateError if one of them needs a decision."""
         digests = releases.digests(desired.inventory.document)
         gone = [release for release in state.gone_releases(self._api) if release.title in digests]
-        changed = ledger.get(self._api).differing(digests) if digests else []
+        changed = managed_releases.get(self._api).differing(digests) if digests else []
         touched = {release for release in gone if release.title in changed}
         deleted = state.deleted_namespaces(self._api)
         if deleted:
@@ -100,7 +100,7 @@ def forget(api: Api, reinstalled: Sequence[Missing]) -> None:
     """Let applications count as never installed, so that the controller installs them. Raise AgentError or OSError."""
     for release in reinstalled:
         if release.name:
-            ledger.set_outcome(api, release.title, Outcome())
+            managed_releases.set_outcome(api, release.title, Outcome())
     namespaces = {item.namespace for item in reinstalled if not item.name}
 
     def unapplied(stored: ObjectRecord) -> ObjectRecord:

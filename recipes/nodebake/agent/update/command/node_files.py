@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from nodebake.protocol import paths
-from nodebake.protocol.descent import FACTS_FILE
+from nodebake.protocol.ancestry import FACTS_FILE
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.facts import Facts
 from nodebake.protocol.target import Build

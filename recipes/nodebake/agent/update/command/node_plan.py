@@ -20,7 +20,7 @@ from ...kube.resources import NODES, VOLUMES
 from ..coordinator import drain, evicted_pods
 from ..coordinator.scheduler import is_drained
 
-_SURVEY_S = 30  # for the pods of all drained Nodes, and again for those of all removed Nodes
+_POD_SEARCH_S = 30  # for the pods of all drained Nodes, and again for those of all removed Nodes
 _MAX_PODS = 50  # names in one line
 
 
@@ -96,7 +96,7 @@ def _lost_pods(api: Api, nodes: Sequence[str], kind: str, returning: object_reco
     bare = []
     with_data = []
     unchecked: Sequence[str] = ()
-    deadline = time.monotonic() + _SURVEY_S
+    deadline = time.monotonic() + _POD_SEARCH_S
     version = drain.pods_version(api)
     for position, node in enumerate(nodes):
         if time.monotonic() > deadline:
@@ -119,4 +119,4 @@ def _lost_pods(api: Api, nodes: Sequence[str], kind: str, returning: object_reco
         names = abbreviate(sorted(with_data))
         yield f"pods on {kind} Nodes that lose their emptyDir or ephemeral volumes: {len(with_data)} ({names})"
     if unchecked:
-        yield f"WARNING: more pods may be affected. Not checked within {_SURVEY_S} s: {abbreviate(unchecked)}"
+        yield f"WARNING: more pods may be affected. Not checked within {_POD_SEARCH_S} s: {abbreviate(unchecked)}"

@@ -8,12 +8,12 @@ from functools import cached_property
 from pathlib import Path
 
 from nodebake.protocol import paths
-from nodebake.protocol.consent import RELEASE
+from nodebake.protocol.approvals import RELEASE
 from nodebake.protocol.errors import AgentError, UpdateError
 from nodebake.protocol.types import Json
 
 from ...controller import prune
-from ...controller.charts import hooks, kept_data, ledger, leftovers, releases
+from ...controller.charts import hooks, kept_data, leftovers, managed_releases, releases
 from ...controller.charts.helm import Helm
 from ...controller.charts.records import ReleaseRecords, is_gone, last_manual
 from ...controller.charts.release_rollback import ReleaseRollback
@@ -40,7 +40,7 @@ def render(helm: Helm, files: Mapping[str, bytes], name: str) -> list[Json]:
 
 def check_keys(api: Api, inventory: bytes, renderer: Renderer) -> None:
     """Raise UpdateError if a chart would replace the key to existing data. The controller checks that again."""
-    for name in ledger.get(api).differing(releases.digests(inventory)):
+    for name in managed_releases.get(api).differing(releases.digests(inventory)):
         try:
             kept_data.check_keys(api, StoredRelease(api, name), renderer(name))
         except kept_data.KeyLossError as error:
@@ -69,9 +69,9 @@ class ReleasePlan:
         self.upgraded: list[StoredRelease] = []
         self._api = api
         self._is_rollback = rollback is not None
-        self._ledger = ledger.get(api)
+        self._managed = managed_releases.get(api)
         wanted = releases.digests(inventory)
-        for release in self._ledger.releases:
+        for release in self._managed.releases:
             name = f"{RELEASE}{release}"
             if not (releases.has_helm(inventory) or self._is_rollback):
                 self.lines.append(f"kept: {name}: the update has no Helm. Write `helmCharts: []` in the cluster file")
@@ -92,13 +92,13 @@ class ReleasePlan:
 
     def _add_entry(self, name: str, stored: StoredRelease, digest: str) -> None:
         revisions = ReleaseRecords(self._api, *stored.title.split("/")).trusted()
-        if stored.title in self._ledger.installed and is_gone(revisions):  # MissingPlan has the line
+        if stored.title in self._managed.installed and is_gone(revisions):  # MissingPlan has the line
             return
         manual = last_manual(revisions)
-        is_installed = not self._ledger.differing({stored.title: digest})
+        is_installed = not self._managed.differing({stored.title: digest})
         if self._is_rollback and not is_installed:
             self.lines.append(f"kept: {name}: it has no undo record, so it stays as it is")
-        stays = is_installed or self._is_rollback or self._ledger.yields_to(manual, stored.title, digest)
+        stays = is_installed or self._is_rollback or self._managed.yields_to(manual, stored.title, digest)
         if manual:
             revision = f"revision {manual['labels']['version']}, which an administrator has made"
             self.lines.append(f"{name}: this plan {'keeps' if stays else 'OVERWRITES'} {revision}")

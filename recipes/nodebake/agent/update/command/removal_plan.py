@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from functools import cache, cached_property, partial
 
-from nodebake.protocol import consent, paths
+from nodebake.protocol import approvals, paths
 from nodebake.protocol.daemons import API_PORT
 from nodebake.protocol.errors import AgentError, UpdateError
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.types import Json
 
-from ...controller import data_objects, object_record, object_rollback, prune, stored_consent
-from ...controller.charts import ledger, releases
+from ...controller import data_objects, object_record, object_rollback, prune, stored_approvals
+from ...controller.charts import managed_releases, releases
 from ...controller.charts.helm import Helm
 from ...controller.charts.state import Missing
 from ...controller.charts.stored_release import StoredRelease
@@ -23,7 +23,7 @@ from ...controller.inventory import read_artifact
 from ...etcd.member import removal
 from ...host.log import printable
 from ...host.system import System
-from ...install import cluster_record
+from ...install import generation_record
 from ...kube import masters
 from ...kube.client import Api
 from ...kube.client_certificates import kubernetes_ca
@@ -64,7 +64,7 @@ class RemovalPlan:
         self.announced: dict[str, str] = {}
         self.returning: list[str] = []
         self.repairs: dict[str, Json] = {}
-        self.revision = stored_consent.revision(api)
+        self.revision = stored_approvals.revision(api)
         self.namespaces: set[str] = set()
         self.reinstalled: list[Missing] = []
         self._api = api
@@ -74,7 +74,7 @@ class RemovalPlan:
         """Add the etcd members (IP address -> name) whose addresses the update does not have."""
         for address, name in members.items():
             if address not in staying:
-                self._announce(f"{consent.MEMBER}{address}", detail=f" ({name})" if name else "")
+                self._announce(f"{approvals.MEMBER}{address}", detail=f" ({name})" if name else "")
 
     def add_releases(self, inventory: bytes, rollback: RollbackPlan | None = None) -> None:
         """Add the releases that the target's inventory lacks or changes, and their leftovers. See ReleasePlan."""
@@ -91,7 +91,7 @@ class RemovalPlan:
 
     def add_charts(self, files: Mapping[str, bytes], renderer: Renderer, reinstalled: Iterable[Missing]) -> None:
         """Add the chart and the hooks of each release for which Helm runs, after add_releases()."""
-        known = ledger.get(self._api).releases
+        known = managed_releases.get(self._api).releases
         changing = {release.title for release in self._upgraded} | {item.title for item in reinstalled if item.name}
         for name, archive in releases.archives(files).items():
             if name in changing or name not in known:
@@ -131,7 +131,7 @@ class RemovalPlan:
         record = object_rollback.record_after(object_record.get(self._api), base, rollback.objects)
         used = {name for release in rollback.releases.values() for name in release.saved.titles}
         self._add_removals(record.entries, set(record.removed) - used)
-        rolled_back = [f"{consent.RELEASE}{title}" for title in rollback.releases]
+        rolled_back = [f"{approvals.RELEASE}{title}" for title in rollback.releases]
         self.namespaces = changed_namespaces.of([*rollback.objects, *rolled_back, *self.announced])
         if first := [name for name in self.announced if data_objects.api_group(name) in data_objects.EXTENSIONS]:
             self._add_line(f"removed first, so that they cannot block the rollback: {', '.join(first)}")
@@ -144,7 +144,7 @@ class RemovalPlan:
     def add_definitions(self, definitions: DefinitionPlan) -> None:
         """Add the fields and stored versions whose loss the operator has accepted."""
         self.lines += definitions.lines
-        self.announced |= {f"{consent.LOSS}{loss.name}": loss.uid for loss in definitions.losses}
+        self.announced |= {f"{approvals.LOSS}{loss.name}": loss.uid for loss in definitions.losses}
 
     def add_missing(self, missing: MissingPlan) -> None:
         """Add the applications that are gone."""
@@ -163,7 +163,7 @@ class RemovalPlan:
         return DataObjects(self._api)
 
     def _announce(self, name: str, uid: str = "", *, detail: str = "") -> None:
-        if len(self.announced) < consent.MAX_REMOVALS:
+        if len(self.announced) < approvals.MAX_REMOVALS:
             self.announced[name] = uid
             self._add_line(f"removed at the end of the update: {name}{f' (UID {uid})' if uid else ''}{detail}")
         else:
@@ -177,7 +177,7 @@ def has_checkpoint(system: System, build: Build) -> bool:
     """Return whether the cluster's objects and releases can return to a build. Raise ApiError or OSError."""
     with masters.connect(system) as api:
         try:
-            ledger.get(api)
+            managed_releases.get(api)
             return Checkpoint(api, build).base() is not None
         except UnreadableRecord as error:  # the machines can still go back
             print(f"WARNING: objects and Helm releases stay as they are: {error}. Then repeat the rollback")
@@ -218,7 +218,7 @@ def create(
         plan = RemovalPlan(api)
         missing = MissingPlan(api, partial(saved_data.find, system, api), reinstalled)
         if staying is not None:
-            plan.add_members(removal.members(cluster_record.ask_etcd(system).member), staying)
+            plan.add_members(removal.members(generation_record.ask_etcd(system).member), staying)
         if target.is_rollback and not target.keeps_objects:
             checkpoint = Checkpoint(api, target.build)
             if earlier := node_files.objects(files) if files else node_files.saved_objects(checkpoint):

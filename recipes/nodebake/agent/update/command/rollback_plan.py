@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Mapping
 from http import HTTPStatus
 
-from nodebake.protocol.consent import RECREATED, RELEASE
+from nodebake.protocol.approvals import RECREATED, RELEASE
 from nodebake.protocol.errors import AgentError, UpdateError
 from nodebake.protocol.types import Json
 

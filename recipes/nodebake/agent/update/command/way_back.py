@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Collection, Mapping
 
 from nodebake.protocol import paths, versions
-from nodebake.protocol.descent import FACTS_FILE
+from nodebake.protocol.ancestry import FACTS_FILE
 from nodebake.protocol.facts import Facts, Topic
 from nodebake.protocol.rollout import MachineReport
 from nodebake.protocol.target import Build, ClusterTarget

@@ -5,19 +5,19 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 
-from nodebake.protocol import consent
+from nodebake.protocol import approvals
 from nodebake.protocol.rollout import Rollout
 from nodebake.protocol.target import ClusterTarget
 from nodebake.protocol.update_round import UpdateRound
 
-from ...controller import inventory_configmap, stored_consent
+from ...controller import inventory_configmap, stored_approvals
 from ...controller.apply_report import describe_refusal
-from ...controller.charts import hooks, ledger, releases
+from ...controller.charts import hooks, managed_releases, releases
 from ...controller.inventory_configmap import InventoryRecord
 from ...etcd.member import removal
 from ...host.log import abbreviate, printable
 from ...host.system import System
-from ...install import cluster_record
+from ...install import generation_record
 from ...kube import masters
 from ...kube.client import Api
 from ..machine import catch_up
@@ -48,7 +48,8 @@ def unapplied_objects(api: Api, rollout: Rollout, manifest: UpdateRound) -> str:
         return NOT_TRIED
     reasons = list(_unapplied(api, record, target, rollout.deployment_id).values())
     if rollout.restores_objects and record.deployed and not releases.has_helm(record.deployed.document):
-        names = [f"{consent.RELEASE}{title}" for title in ledger.get(api).releases]  # the machines will lose Helm
+        # The machines will lose Helm.
+        names = [f"{approvals.RELEASE}{title}" for title in managed_releases.get(api).releases]
         reasons += [f"uninstalling the {name}" for name in names if name in rollout.consent]
     if len(reasons) > 1:
         return f"{reasons[0]} (and {len(reasons) - 1} more)"
@@ -59,7 +60,7 @@ def helm_progress(api: Api, rollout: Rollout) -> HelmProgress:
     """Return how far Helm has come in this attempt of a rollout. Raise like unapplied_objects()."""
     record = inventory_configmap.get(api)
     digests = releases.digests(record.deployed.document) if record and record.deployed else {}
-    installed = ledger.get(api)
+    installed = managed_releases.get(api)
     runs = {title: run for title, run in installed.hooks.items() if run.attempt == rollout.deployment_id}
     completed = len(digests) - len(installed.differing(digests)) + sum(run.started for run in runs.values())
     for title, run in runs.items():
@@ -71,7 +72,7 @@ def helm_progress(api: Api, rollout: Rollout) -> HelmProgress:
 
 def running_hook(system: System, api: Api) -> str:
     """Return the title of a running hook, also of an earlier rollout, or "". Raise like unapplied_objects()."""
-    if all(outcome.digest for outcome in ledger.get(api).releases.values()):
+    if all(outcome.digest for outcome in managed_releases.get(api).releases.values()):
         return ""
     with masters.connect(system) as administrator:
         return next((hook.title for hook in hooks.running(administrator)), "")
@@ -88,22 +89,22 @@ def _unapplied(api: Api, record: InventoryRecord, target: ClusterTarget, attempt
         for title, reason in record.refused.items()
     }
     if target.is_rollback:
-        installed = ledger.get(api)
+        installed = managed_releases.get(api)
         if installed.awaits_rollback(target):
             errors = installed.rollback_errors(attempt)
-            messages |= {f"{consent.RELEASE}{title}": f"waiting for Helm: {error}" for title, error in errors.items()}
+            messages |= {f"{approvals.RELEASE}{title}": f"waiting for Helm: {error}" for title, error in errors.items()}
             if not errors:
                 messages["Helm releases"] = "waiting for Helm: the releases are being rolled back"
     elif record.deployed is not None and (digests := releases.digests(record.deployed.document)):
-        installed = ledger.get(api)
+        installed = managed_releases.get(api)
         for title in installed.differing(digests):
-            messages[f"{consent.RELEASE}{title}"] = f"waiting for Helm: {installed.describe_unfinished(title)}"
+            messages[f"{approvals.RELEASE}{title}"] = f"waiting for Helm: {installed.describe_unfinished(title)}"
     return messages
 
 
 def revoke(system: System, rollout: Rollout) -> Iterator[str]:
     """Delete the confirmed RBAC bindings. Yield and raise like run(), which tries again and reports the failures."""
-    if bindings := {title for title in rollout.consent if title.startswith(consent.BINDINGS)}:
+    if bindings := {title for title in rollout.consent if title.startswith(approvals.BINDINGS)}:
         with masters.connect(system) as api:
             yield from removals.delete_objects(api, bindings)
 
@@ -119,7 +120,7 @@ def finish_keys(system: System, rollout: Rollout, manifest: UpdateRound) -> Iter
 
 def _has_finished(system: System, manifest: UpdateRound) -> bool:
     """Return whether a withdrawn round had finished. New machines need its entry, which a restored site has lost."""
-    finished = cluster_record.ask_etcd(system).record.finished
+    finished = generation_record.ask_etcd(system).record.finished
     return finished is not None and finished.generation == manifest.generation
 
 
@@ -159,9 +160,9 @@ def run(system: System, rollout: Rollout, manifest: UpdateRound, warn: Callable[
 
 def _retire_members(system: System, api: Api, rollout: Rollout, manifest: UpdateRound) -> dict[str, str]:
     """Return title -> reason for the announced members that are not retired."""
-    announced = {name: "" for name in rollout.consent if name.startswith(consent.MEMBER)}
-    allowed = stored_consent.allowed(api, announced)
-    addresses = [name.removeprefix(consent.MEMBER) for name in allowed]
-    etcd = cluster_record.ask_etcd(system).member
+    announced = {name: "" for name in rollout.consent if name.startswith(approvals.MEMBER)}
+    allowed = stored_approvals.allowed(api, announced)
+    addresses = [name.removeprefix(approvals.MEMBER) for name in allowed]
+    etcd = generation_record.ask_etcd(system).member
     removal.retire(etcd, manifest.generation.number, addresses, removal.staying(manifest))
     return {name: removals.NOT_ALLOWED for name in announced if name not in allowed}

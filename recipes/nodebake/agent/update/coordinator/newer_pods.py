@@ -22,11 +22,11 @@ _KINDS = ("Deployment", "StatefulSet", "DaemonSet")
 _POD_OWNERS = (*(f"{kind}.apps" for kind in _KINDS), "CronJob.batch", "Job.batch", "Pod")
 
 
-def end(api: Api, namespace: str, consent: Mapping[str, str], offline: Collection[str]) -> list[str]:
+def end(api: Api, namespace: str, approved: Mapping[str, str], offline: Collection[str]) -> list[str]:
     """Ask for the end of these pods in a namespace. Return the pods and workloads for which the caller has to wait.
 
     Args:
-        consent: Rollout.consent.
+        approved: Rollout.consent.
         offline: The Nodes whose pods cannot end.
     """
     record = object_record.get(api)
@@ -38,7 +38,7 @@ def end(api: Api, namespace: str, consent: Mapping[str, str], offline: Collectio
     waiting += [title(item) for item in replica_sets if not _scale_down(api, item)]
     jobs = list(_newer_jobs(api, namespace, record.entries))
     waiting += [title(job) for job in jobs if not _delete_job(api, job)]
-    added = _delete_added(api, namespace, consent, record)
+    added = _delete_added(api, namespace, approved, record)
     newer_owners = {item["metadata"]["uid"] for item in (*replica_sets, *jobs)}
     for pod in api.items(f"/api/v1/namespaces/{namespace}/pods"):
         metadata = pod["metadata"]
@@ -138,14 +138,14 @@ def _is_of_other_template(workload: Json, pod: Json) -> bool:
 
 
 def _delete_added(
-    api: Api, namespace: str, consent: Mapping[str, str], record: object_record.ObjectRecord
+    api: Api, namespace: str, approved: Mapping[str, str], record: object_record.ObjectRecord
 ) -> set[tuple[str, str]]:
     """Delete the workloads that the update has added, ahead of the other removals. Return their kinds and names."""
     added = set()
     for name in record.removed:
         entry = record.entries[name]
         kind = name.partition(" ")[0]
-        if kind in _POD_OWNERS and entry.namespace == namespace and consent.get(name) == entry.uid:
+        if kind in _POD_OWNERS and entry.namespace == namespace and approved.get(name) == entry.uid:
             prune.delete(api, name, entry, DataObjects(api))
             added.add((kind.partition(".")[0], name.rpartition("/")[2]))
     return added

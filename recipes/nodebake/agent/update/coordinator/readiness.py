@@ -25,7 +25,7 @@ from nodebake.protocol.typed_json import Reader
 from nodebake.protocol.types import Json
 
 from ...controller import inventory_configmap, object_record
-from ...controller.charts import ledger, releases
+from ...controller.charts import managed_releases, releases
 from ...controller.charts.stored_release import StoredRelease
 from ...controller.inventory import title
 from ...host.log import printable
@@ -67,7 +67,7 @@ def record_baseline(system: System, current: ClusterTarget, proposed: ClusterTar
         return  # what the current target has broken must not count as already down
     try:
         with masters.connect(system) as api:
-            deployed = _deployed(api, ledger.get(api).releases, {})
+            deployed = _deployed(api, managed_releases.get(api).releases, {})
             unready = ((title(item.workload), item.size) for item in _shortfalls(api, deployed, time.time()))
             stored = get_object(api, _PATH)
             previous = _checkpoint(current)  # the confirmation may still fail
@@ -143,7 +143,9 @@ def _unknown(error: Exception) -> Readiness:
 def _check(api: Api, target: ClusterTarget, since: float, release_titles: dict[str, Collection[str]]) -> Readiness:
     """Compare the workloads with the baseline. Pods that have started after `since` count as replaced."""
     record = inventory_configmap.get(api)
-    awaited = releases.awaited(record.deployed.document) if record and record.deployed else ledger.get(api).releases
+    awaited = (
+        releases.awaited(record.deployed.document) if record and record.deployed else managed_releases.get(api).releases
+    )
     deployed = list(_deployed(api, awaited, release_titles))
     shortfalls = list(_shortfalls(api, deployed, since))
     ready_pods = sum(workloads.count_pods(item).ready for item in deployed)

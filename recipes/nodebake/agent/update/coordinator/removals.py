@@ -6,12 +6,12 @@ import time
 from collections.abc import Collection, Generator, Iterator
 from contextlib import suppress
 
-from nodebake.protocol import consent
+from nodebake.protocol import approvals
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.rollout import Rollout
 
-from ...controller import data_objects, inventory_configmap, object_record, prune, stored_consent
-from ...controller.charts import ledger, leftovers, releases
+from ...controller import data_objects, inventory_configmap, object_record, prune, stored_approvals
+from ...controller.charts import leftovers, managed_releases, releases
 from ...controller.charts.records import ReleaseRecords
 from ...controller.charts.stored_release import StoredRelease
 from ...controller.checkpoint import Checkpoint
@@ -24,7 +24,7 @@ _POLL_S = 1
 
 
 def run(api: Api, rollout: Rollout) -> Generator[str, None, dict[str, str]]:
-    """Remove what the rollout's consent names. A removal that fails stays pending, and affects no other removal.
+    """Carry out the approved removals. A removal that fails stays pending, and affects no other removal.
 
     Yields:
         A progress message before each short part of the work.
@@ -38,7 +38,7 @@ def run(api: Api, rollout: Rollout) -> Generator[str, None, dict[str, str]]:
     """
     record = inventory_configmap.get(api)
     wanted = releases.digests(record.deployed.document) if record and record.deployed else {}
-    for title in ledger.get(api).releases:  # an administrator's revision may have displaced a failed revision
+    for title in managed_releases.get(api).releases:  # an administrator's revision may have displaced a failed revision
         yield f"looking for leftovers of the Helm release {title}"
         with suppress(AgentError):
             release = StoredRelease(api, title)
@@ -56,12 +56,12 @@ def delete_objects(api: Api, titles: Collection[str]) -> Generator[str, None, di
     while True:
         record = object_record.get(api)
         pending = {name: record.entries[name].uid for name in reversed(record.removed) if name in failures}
-        names = stored_consent.allowed(api, pending)
+        names = stored_approvals.allowed(api, pending)
         if not names:
             return failures
         is_last_attempt = time.monotonic() >= deadline
         data = DataObjects(api)
-        rollout = stored_consent.rollout(api)
+        rollout = stored_approvals.rollout(api)
         checkpoint = Checkpoint.begin(api, rollout.target) if rollout and rollout.target else None
         base = checkpoint.base() if checkpoint else None
         # Without their pods, webhooks and APIServices would block the deletion of other objects.
@@ -85,15 +85,17 @@ def delete_objects(api: Api, titles: Collection[str]) -> Generator[str, None, di
 
 
 def _wait_for_helm(api: Api, rollout: Rollout, wanted: Collection[str]) -> Generator[str, None, dict[str, str]]:
-    """Wait for nodebake-controller, which reads the same consent."""
-    names = {name: name.removeprefix(consent.RELEASE) for name in rollout.consent if name.startswith(consent.RELEASE)}
+    """Wait for nodebake-controller, which reads the same approvals."""
+    names = {
+        name: name.removeprefix(approvals.RELEASE) for name in rollout.consent if name.startswith(approvals.RELEASE)
+    }
     if not names:
         return {}
     deadlines: dict[int, float] = {}  # by the number of remaining releases, because Helm uninstalls one at a time
     while True:
-        installed = ledger.get(api).releases
+        installed = managed_releases.get(api).releases
         failures = {name: NOT_ALLOWED for name, release in names.items() if release in installed}
-        waiting = stored_consent.allowed(api, {name: "" for name in failures if names[name] not in wanted})
+        waiting = stored_approvals.allowed(api, {name: "" for name in failures if names[name] not in wanted})
         failures |= {name: installed[names[name]].error or "Helm has not finished" for name in waiting}
         deadline = deadlines.setdefault(len(waiting), time.monotonic() + rollout.timeout)
         if not waiting or time.monotonic() > deadline:

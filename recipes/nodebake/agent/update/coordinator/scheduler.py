@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import NamedTuple
 
-from nodebake.protocol import consent
+from nodebake.protocol import approvals
 from nodebake.protocol.rollout import (
     NEXT_ASSIGNMENTS,
     WORKING_STATES,
@@ -267,9 +267,9 @@ def _verify(rollout: Rollout, seen: Observation) -> Rollout:
 
 
 def _postpone_removals(rollout: Rollout) -> Rollout:
-    """Withdraw the consent to remove what may still do the work of a failed object, release or workload."""
-    remaining = consent.without_replaceable(rollout.consent)
-    notes = (consent.LOSS, consent.RECREATED)  # these entries allow changes, not removals
+    """Withdraw the approval to remove what may still do the work of a failed object, release or workload."""
+    remaining = approvals.without_replaceable(rollout.consent)
+    notes = (approvals.LOSS, approvals.RECREATED)  # these entries allow changes, not removals
     kept = [title for title in rollout.consent if title not in remaining and not title.startswith(notes)]
     if kept:
         warning = f"kept until a later update, because a replacement may have failed: {abbreviate(kept)}"

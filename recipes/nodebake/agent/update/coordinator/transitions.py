@@ -60,7 +60,7 @@ def start(offer: Rollout, keys_number: int, *, removes_helm: bool = False) -> Ro
 
 
 def confirm(rollout: Rollout, announced: Mapping[str, str], revision: int) -> Rollout:
-    """Record the consent to the removals (title -> UID) of a plan that was made at this revision of etcd."""
+    """Record the approved removals (title -> UID) of a plan that was made at this revision of etcd."""
     return replace(rollout, consent=announced, consent_revision=revision)
 
 

@@ -15,19 +15,19 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
-from nodebake.protocol import descent, paths, rotation, versions
+from nodebake.protocol import ancestry, paths, rotation, versions
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.daemons import CONTENT_PORT
-from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.record import ClusterRecord, Finished
+from nodebake.protocol.generation_record import Finished, GenerationRecord
 from nodebake.protocol.rotation import Keys
 from nodebake.protocol.target import Build, ClusterTarget
 
 from ...etcd import client as etcd
 from ...host import files, generations, identity
 from ...host.system import System
-from ...install import cluster_record
+from ...install import generation_record
 from ...kube.backoff import Backoff, RetryLoop
 from . import early_keys
 
@@ -71,7 +71,7 @@ def reason(local: Installed, cluster: Finished | None) -> str:
     return ""
 
 
-def obstacle(system: System, local: Installed, record: ClusterRecord) -> str:
+def obstacle(system: System, local: Installed, record: GenerationRecord) -> str:
     """Return why a control plane must not serve although it may not be behind, with the remedy, or ""."""
     if record.is_abandoned:
         return ABANDONED
@@ -85,8 +85,8 @@ def obstacle(system: System, local: Installed, record: ClusterRecord) -> str:
 def refusal(system: System, cluster: Head | None) -> str:
     """Return why the cluster refuses this machine's generation, with the remedy, or ""."""
     highest = generations.highest(system)
-    error = descent.refusal(highest, cluster) if highest else None
-    return f"this machine is out of service: {error}. {descent.REPAIR}" if error else ""
+    error = ancestry.refusal(highest, cluster) if highest else None
+    return f"this machine is out of service: {error}. {ancestry.REPAIR}" if error else ""
 
 
 def too_far_ahead(system: System, target: ClusterTarget, cluster: Finished | None) -> str:
@@ -136,7 +136,7 @@ def wait_until_current() -> None:
     etcd_delays = Backoff(0.05, _MAX_RETRY_S, factor=1.02)  # short at first: etcd usually answers within seconds
     while installed(system) == local:
         try:
-            record = cluster_record.synchronize(system)
+            record = generation_record.synchronize(system)
             problem = obstacle(system, local, record) or reason(local, record.finished)
         except (etcd.EtcdError, OSError) as error:
             retries.failed(error)
@@ -161,7 +161,7 @@ def _wait_until_accepted(system: System) -> None:
     last_problem = ""
     while system.exists(paths.NEW_MACHINE):
         with ThreadPoolExecutor(1) as pool:  # each of the two questions waits for control planes that are off
-            head = pool.submit(cluster_record.find_newest, system)
+            head = pool.submit(generation_record.find_newest, system)
             available = offers.find(system, machine)
         if refused := refusal(system, head.result()):
             problem = refused

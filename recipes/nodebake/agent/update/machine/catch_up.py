@@ -11,9 +11,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from nodebake.protocol import paths, rotation, versions
-from nodebake.protocol.descent import Head, Relation, relation
+from nodebake.protocol.ancestry import Head, Relation, relation
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.record import ClusterRecord, Finished
+from nodebake.protocol.generation_record import Finished, GenerationRecord
 from nodebake.protocol.update_round import UpdateRound
 
 from ...content.client import ContentError, client_context, local_client
@@ -25,7 +25,7 @@ from ...host.identity import Machine, identity
 from ...host.system import System, run
 from ...install import (
     accounts,
-    cluster_record,
+    generation_record,
     generation_store,
     move_from_0_3,
     removed_logins,
@@ -58,17 +58,17 @@ def record_finished(system: System, manifest_digest: str, manifest: UpdateRound)
     content = local_client(60)
     blobs = sorted(manifest.digests & content.stored_blobs())
     content.call("PUT", f"/entries/{FINISHED}", [manifest_digest, *blobs])
-    finished = ClusterRecord(finished=Finished(manifest.generation, manifest.keys, manifest.versions))
-    cluster_record.synchronize(system, change=lambda record: record.merge(finished))
+    finished = GenerationRecord(finished=Finished(manifest.generation, manifest.keys, manifest.versions))
+    generation_record.synchronize(system, change=lambda record: record.merge(finished))
 
 
-def record_installation(system: System, record: ClusterRecord) -> ClusterRecord:
+def record_installation(system: System, record: GenerationRecord) -> GenerationRecord:
     """Add this control plane's generation to the record if no rollout has installed it. Return the new record.
 
     Once the generation is finished, keep its facts for the next plan.
 
     Args:
-        record: The result of cluster_record.synchronize().
+        record: The result of generation_record.synchronize().
 
     Raises:
         EtcdError: etcd has no majority, or is full.
@@ -93,7 +93,7 @@ def record_installation(system: System, record: ClusterRecord) -> ClusterRecord:
     local = Finished(running, keys, versions.installed(system.path(paths.VERSIONS)))
     name = identity(system).node
     names = [server.name for server in api_servers.listed(system.path(paths.API_SERVERS).read_text())]
-    return cluster_record.synchronize(system, change=lambda current: current.with_installation(name, local, names))
+    return generation_record.synchronize(system, change=lambda current: current.with_installation(name, local, names))
 
 
 def is_suitable(
@@ -126,7 +126,7 @@ def check_etcd_machine(system: System) -> float:
     A member with a fork keeps running, because the cluster may need its vote.
     """
     with suppress(etcd.EtcdError):  # nodebake-heal.service reports a missing majority
-        refusal = behind.refusal(system, cluster_record.synchronize(system).newest)
+        refusal = behind.refusal(system, generation_record.synchronize(system).newest)
         if refusal or not system.exists(paths.NEW_MACHINE):  # CatchUp reports for a new machine
             behind.report(system, refusal)
     return _INTERVAL_S
@@ -197,7 +197,7 @@ class CatchUp:
 
     def _check_control_plane(self, local: behind.Installed) -> None:
         try:
-            record = cluster_record.synchronize(self._system)
+            record = generation_record.synchronize(self._system)
         except etcd.EtcdError as error:
             self._continue_without_etcd(local, error)
             return

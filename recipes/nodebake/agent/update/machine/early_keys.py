@@ -7,7 +7,7 @@ import socket
 
 from nodebake.protocol import paths
 from nodebake.protocol.daemons import API_PORT
-from nodebake.protocol.record import Finished
+from nodebake.protocol.generation_record import Finished
 from nodebake.protocol.rotation import Keys
 
 from ...content.client import Client, ContentError, client_context

@@ -13,9 +13,9 @@ from functools import partial
 from typing import NamedTuple
 
 from nodebake.protocol import paths
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.errors import AgentError, UpdateError
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import MAX_PROBLEM_LENGTH, MachineReport, Phase, Rollout, RolloutState, poll_interval
 from nodebake.protocol.rotation import Keys
@@ -30,7 +30,7 @@ from ...host.crypto import verify_manifest
 from ...host.files import write_atomic
 from ...host.log import printable
 from ...host.system import System
-from ...install import accounts, cluster_record, generation_store, kept_downloads, removed_logins
+from ...install import accounts, generation_record, generation_store, kept_downloads, removed_logins
 from ...kube import api_servers
 from ...status import health, send_diagnosis
 from ...status.monitor import HealthMonitor
@@ -201,7 +201,7 @@ class Follower:
         recorded = generations.record(self._system).target
         if not target.is_confirmed_by(recorded):
             with suppress(EtcdError, OSError):  # this works even if the control plane's API server is down
-                recorded = cluster_record.synchronize(self._system).target
+                recorded = generation_record.synchronize(self._system).target
         if not target.is_confirmed_by(recorded):
             raise ContentError("waiting until etcd confirms the target of the rollout")
 
@@ -368,7 +368,7 @@ class Follower:
 def _remember_followed(system: System, local: LocalState, manifest: UpdateRound) -> None:
     if local.role not in _WITHOUT_ETCD or local.credentials != manifest.machines[local.name].node_files:
         return
-    generations.remember(system, ClusterRecord(Head(manifest.lineage)))
+    generations.remember(system, GenerationRecord(Head(manifest.lineage)))
 
 
 def _log_report(rollout: Rollout, report: MachineReport) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from nodebake.protocol import paths, versions
-from nodebake.protocol.descent import Relation, relation
+from nodebake.protocol.ancestry import Relation, relation
 from nodebake.protocol.update_round import UpdateRound
 
 from ...host import generations

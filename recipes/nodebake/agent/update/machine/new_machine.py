@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from nodebake.protocol import paths
-from nodebake.protocol.descent import Head, combine
+from nodebake.protocol.ancestry import Head, combine
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation
 from nodebake.protocol.target import latest
@@ -22,7 +22,7 @@ from ...content.index import FINISHED
 from ...host import files, generations, slots
 from ...host.identity import Machine
 from ...host.system import System
-from ...install import cluster_record, generation_store, rollback
+from ...install import generation_record, generation_store, rollback
 from . import activation, convergence, local_state, os_trial, prepare
 from .convergence import Bundles, LocalState, Step
 from .offers import Offer
@@ -53,7 +53,7 @@ def choose(system: System, machine: Machine, offers: Sequence[Offer]) -> Install
     if not finished or highest is None:
         return None
     offer = max(finished, key=lambda offer: offer.manifest.generation.number)
-    head = combine([cluster_record.find_newest(system), Head(offer.manifest.lineage)])
+    head = combine([generation_record.find_newest(system), Head(offer.manifest.lineage)])
     is_one_line = head is not None and head.includes(highest.lineage) and head.includes(offer.manifest.lineage)
     if not is_one_line or highest.generation.number > offer.manifest.generation.number:
         return None

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from nodebake.protocol import descent, paths, rotation, versions
+from nodebake.protocol import ancestry, paths, rotation, versions
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.daemons import CONTENT_PORT
-from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import InstallError, UpdateError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.manifest import Part
@@ -28,9 +28,9 @@ from ...host.system import System
 from ...install import (
     blobs,
     changes,
-    cluster_record,
     disks,
     entry,
+    generation_record,
     generation_store,
     kept_downloads,
     layers,
@@ -114,7 +114,7 @@ def prepare(
 
     check_step(system, local, step, bundles)
     if bundles.credentials:
-        check_descent(system, bundles.credentials)
+        check_ancestry(system, bundles.credentials)
         key_state = system.path(paths.KEY_STATE)
         if local.role == "control-plane" and (error := bundles.credentials.keys.refusal(rotation.read(key_state))):
             raise error
@@ -258,18 +258,18 @@ def check_step(system: System, local: LocalState, step: Step, bundles: Bundles) 
         versions.check_change(machine.role, effective_versions, step.software.components)
 
 
-def check_descent(system: System, manifest: UpdateRound) -> None:
+def check_ancestry(system: System, manifest: UpdateRound) -> None:
     """Raise UpdateError if an update is a fork, or is older than one that this machine has had.
 
     An adoption passes, because machines prepare before `nodebake update` asks for the ID.
     """
     offered = Head(manifest.lineage)
     highest = generations.highest(system)
-    cluster = cluster_record.find_newest(system) or highest
+    cluster = generation_record.find_newest(system) or highest
     error = (
-        descent.replay_refusal(offered, highest)
-        or descent.replay_refusal(offered, generations.last_followed(system))
-        or descent.refusal(offered, cluster, descent.id_to_type(offered, cluster))
+        ancestry.replay_refusal(offered, highest)
+        or ancestry.replay_refusal(offered, generations.last_followed(system))
+        or ancestry.refusal(offered, cluster, ancestry.id_to_type(offered, cluster))
     )
     if error:
         raise UpdateError(error.problem, error.remedy)

@@ -426,7 +426,7 @@ def _mistake(reason: str) -> Verdict:
 
 
 def _release(outcome: Json | None, hooks: dict[str, Verdict]) -> Verdict:
-    """Judge an entry of agent/controller/charts/ledger.py. Helm would take minutes to give up on a hook."""
+    """Judge an entry of agent/controller/charts/managed_releases.py. Helm would take minutes to give up on a hook."""
     if outcome is None:
         return Verdict(Status.WAITING, "Helm has not started this release")
     if outcome["digest"]:

@@ -33,14 +33,14 @@ class Outcome:
     Attributes:
         exit_code: 0 for success, 1 if a task has failed, 2 for an unexpected error.
         selected: The names of the requested tasks, with patterns and targets resolved.
-        receipts: The values of all tasks that ran or were up to date.
+        task_values: The values of all tasks that ran or were up to date.
         has_worked: Whether any public task had to run.
         errors: The message of each failure.
     """
 
     exit_code: int
     selected: Sequence[str] = ()
-    receipts: Sequence[Mapping[str, str]] = ()
+    task_values: Sequence[Mapping[str, str]] = ()
     has_worked: bool = False
     errors: Sequence[str] = ()
 

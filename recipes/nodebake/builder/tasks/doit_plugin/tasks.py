@@ -57,11 +57,11 @@ def _task(step: Step[Any], key: Any, needs: Sequence[Step[Any]], after: Sequence
 
 
 def _run[Key](step: Step[Key], key: Key) -> dict[str, str]:
-    """Run a step. Return its receipt, and its warnings for the builds that find the step up to date."""
+    """Run a step. Return its checksums, and its warnings for the builds that find the step up to date."""
     warnings = step.build.host.progress.warning_log.entries
     earlier = len(warnings)
     step.run(key)
-    return {**handover.receipt(step.build, step.deliverables(key)), "warnings": json.dumps(warnings[earlier:])}
+    return {**handover.checksums(step.build, step.deliverables(key)), "warnings": json.dumps(warnings[earlier:])}
 
 
 @cache  # thousands of machines need the same payload

@@ -73,7 +73,7 @@ class Seeds(MachineStep):
         payload = self.files.payload_of(key)
         full = key.media == "full"
         contents = {**documents, **boot.contents} if boot and full else documents
-        with ThreadPoolExecutor() as hashers:  # for the receipt
+        with ThreadPoolExecutor() as hashers:  # for handover.checksums()
             if build.cluster.needs_passphrase(key):
                 node.write(packed, paths.tarball(key), build.secrets, payload=payload, full=full)
                 thin = node.read(paths.tarball(key), build.secrets).thin()

@@ -46,7 +46,7 @@ def test_a_split_needs_a_choice_and_the_typed_id(
 ) -> None:
     (local, peer), candidates = split(150)
     monkeypatch.setattr(observe, "state", lambda *_: local)
-    monkeypatch.setattr(peers, "survey", lambda *_: {peer.url: peer})
+    monkeypatch.setattr(peers, "ask_all", lambda *_: {peer.url: peer})
     monkeypatch.setattr(recover, "_all_candidates", lambda *_, **__: candidates)
     monkeypatch.setattr(versions, "installed", lambda: {"kubernetes": "v1.37.1"})
     monkeypatch.setattr("sys.stdin", io.StringIO("y\ny\n"))

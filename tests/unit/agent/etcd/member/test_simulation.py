@@ -115,7 +115,7 @@ class SelfRescuingWorld(World):
         self.rescues: list[RecoveryPlan | None] = []
 
     def decide(self, machine: Machine) -> None:
-        local, answers = self.survey(machine)
+        local, answers = self.ask_all(machine)
         empty = [peer for peer in answering(answers) if not peer.has_data]
         if local.is_running and not local.quorum and not machine.plan and 2 * len(empty) > len(answers) + 1:
             self.begin_recovery(machine)

@@ -1,4 +1,4 @@
-"""The ledger: a ConfigMap that all control planes share, kube-system/nodebake-charts.
+"""The Helm releases that Nodebake manages: a ConfigMap that all control planes share, kube-system/nodebake-charts.
 
     data.generation   the highest generation for which Helm has run
     data.holder       the control plane on which Helm runs now, or ""
@@ -9,8 +9,8 @@
     data.installed    JSON: the releases that were installed once, even if their last upgrade has failed
     data.undone       ClusterTarget.sequence of the last rollback that has returned all releases to their undo records
 
-Only releases in the ledger are ever uninstalled. The admission policy own-objects.yaml lets only control planes write
-the ConfigMap.
+Only these releases are ever uninstalled. The admission policy own-objects.yaml lets only control planes write the
+ConfigMap.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class HookRun(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Ledger:
+class ManagedReleases:
     """The content of the ConfigMap.
 
     Attributes:
@@ -106,8 +106,8 @@ class Ledger:
         titles = tuple(title for title, outcome in self.releases.items() if outcome.digest or title in self.installed)
         object.__setattr__(self, "installed", titles)
 
-    def with_outcome(self, title: str, outcome: Outcome) -> Ledger:
-        """Return the ledger with a release's new outcome, and without anything about its earlier runs of Helm."""
+    def with_outcome(self, title: str, outcome: Outcome) -> ManagedReleases:
+        """Return a copy with a release's new outcome, and without anything about its earlier runs of Helm."""
         return replace(
             self,
             releases={**self.releases, title: outcome},
@@ -152,8 +152,8 @@ class Ledger:
         return f"the Helm release {title} is being installed or upgraded"
 
 
-_LEDGER = Reader(
-    Ledger,
+_MANAGED_RELEASES = Reader(
+    ManagedReleases,
     f"the record of Helm releases in the ConfigMap {NAME}",
     "To start a new record, which forgets the releases that have left the cluster file, run:"
     f" {command_to_delete(NAME)}. Then run on a control plane: {REAPPLY}",
@@ -161,54 +161,56 @@ _LEDGER = Reader(
 )
 
 
-def get(api: Api) -> Ledger:
-    """Return the cluster's ledger. It is empty if Helm has never run. Raise UnreadableRecord if it is damaged."""
+def get(api: Api) -> ManagedReleases:
+    """Return the ConfigMap's content, which is empty until Helm has run. Raise UnreadableRecord if it is damaged."""
     config_map = get_object(api, f"{CONFIG_MAPS}/{NAME}")
     if not config_map:
-        return Ledger()
+        return ManagedReleases()
     data = config_map.get("data", {})
     texts = {"holder": data.get("holder"), "version": config_map["metadata"]["resourceVersion"]}
-    return _LEDGER.parse_values(data | {key: json.dumps(text) for key, text in texts.items()})
+    return _MANAGED_RELEASES.parse_values(data | {key: json.dumps(text) for key, text in texts.items()})
 
 
-def put(api: Api, ledger: Ledger) -> Ledger:
-    """Replace ledger.version, and return what is stored now.
+def put(api: Api, managed: ManagedReleases) -> ManagedReleases:
+    """Replace managed.version, and return what is stored now.
 
     Raises:
-        ApiError: With the status 409 if another control plane has written the ledger since.
+        ApiError: With the status 409 if another control plane has written the ConfigMap since.
     """
-    ledger = replace(ledger, renewals=ledger.renewals + 1)
+    managed = replace(managed, renewals=managed.renewals + 1)
     metadata = {"name": NAME, "namespace": NAMESPACE}
     data = {
-        "generation": str(ledger.generation),
-        "holder": ledger.holder,
-        "renewals": str(ledger.renewals),
-        "undone": str(ledger.undone),
-        "installed": json.dumps(ledger.installed),
-        "releases": json.dumps({title: outcome._asdict() for title, outcome in ledger.releases.items()}),
-        "attempts": json.dumps({title: entry for title, entry in ledger.attempts.items() if title in ledger.releases}),
-        "hooks": json.dumps({title: entry for title, entry in ledger.hooks.items() if title in ledger.releases}),
+        "generation": str(managed.generation),
+        "holder": managed.holder,
+        "renewals": str(managed.renewals),
+        "undone": str(managed.undone),
+        "installed": json.dumps(managed.installed),
+        "releases": json.dumps({title: outcome._asdict() for title, outcome in managed.releases.items()}),
+        "attempts": json.dumps(
+            {title: entry for title, entry in managed.attempts.items() if title in managed.releases}
+        ),
+        "hooks": json.dumps({title: entry for title, entry in managed.hooks.items() if title in managed.releases}),
     }
     config_map = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data}
-    if ledger.version is None:
+    if managed.version is None:
         stored = api.call("POST", CONFIG_MAPS, config_map)
     else:
-        metadata["resourceVersion"] = ledger.version
+        metadata["resourceVersion"] = managed.version
         stored = api.call("PUT", f"{CONFIG_MAPS}/{NAME}", config_map)
-    return replace(ledger, version=stored["metadata"]["resourceVersion"])
+    return replace(managed, version=stored["metadata"]["resourceVersion"])
 
 
-def require_idle(ledger: Ledger) -> None:
-    """Raise AgentError while Helm runs, because a write of the ledger would end it."""
-    if ledger.holder:
+def require_idle(managed: ManagedReleases) -> None:
+    """Raise AgentError while Helm runs, because a write of the ConfigMap would end it."""
+    if managed.holder:
         raise AgentError(
-            f"cannot change Helm releases while Helm runs on {ledger.holder}",
+            f"cannot change Helm releases while Helm runs on {managed.holder}",
             "Wait until the update has finished, or pause it: kubectl nodebake update pause. Then try again",
         )
 
 
 def set_outcome(api: Api, title: str, outcome: Outcome) -> None:
-    """Store Ledger.with_outcome() from outside the controller. Raise like require_idle() and get()."""
+    """Store ManagedReleases.with_outcome() from outside the controller. Raise like require_idle() and get()."""
     while True:
         stored = get(api)
         require_idle(stored)

@@ -1,4 +1,4 @@
-"""Keep the cluster's record (protocol/record.py) in etcd and on the machines' disks in step.
+"""Keep the generation record (protocol/generation_record.py) in etcd and on the machines' disks in step.
 
 A control plane reads the record before its API server starts, so the record cannot be a Kubernetes object.
 If copies have forked, etcd decides, and without etcd the other control planes do.
@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nodebake.protocol import paths, versions
-from nodebake.protocol.descent import Head, combine
+from nodebake.protocol.ancestry import Head, combine
 from nodebake.protocol.generation import Generation
-from nodebake.protocol.record import RECORD_FILE, ClusterRecord
+from nodebake.protocol.generation_record import RECORD_FILE, GenerationRecord
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.typed_json import UnreadableRecord, parse_cached
 
@@ -53,7 +53,7 @@ class Answer(NamedTuple):
     """
 
     member: etcd.Etcd
-    record: ClusterRecord
+    record: GenerationRecord
     revision: str
     etcd_cluster: str
 
@@ -75,14 +75,14 @@ def ask_etcd(system: System) -> Answer:
     return _read(last)
 
 
-def in_snapshot(snapshot: Path) -> ClusterRecord:
+def in_snapshot(snapshot: Path) -> GenerationRecord:
     """Return the record in an intact snapshot of etcd. A missing record is empty.
 
     Raises:
         EtcdError: The record is unreadable.
     """
     value = database.value_of(snapshot, _KEY.encode())
-    return _decode(value) if value else ClusterRecord()
+    return _decode(value) if value else GenerationRecord()
 
 
 def find_newest(system: System, *new_node_files: System) -> Head | None:
@@ -102,8 +102,8 @@ def find_newest(system: System, *new_node_files: System) -> Head | None:
 def synchronize(
     system: System,
     confirmed: ClusterTarget | None = None,
-    change: Callable[[ClusterRecord], ClusterRecord] = lambda record: record,
-) -> ClusterRecord:
+    change: Callable[[GenerationRecord], GenerationRecord] = lambda record: record,
+) -> GenerationRecord:
     """Raise etcd's copy and this machine's copy to what both know, and return that record.
 
     Only control planes and etcd machines call this. A control plane's result always has a target.
@@ -133,14 +133,14 @@ def synchronize(
         return record
 
 
-def _merge_copies(system: System, answer: Answer, confirmed: ClusterTarget | None) -> ClusterRecord:
+def _merge_copies(system: System, answer: Answer, confirmed: ClusterTarget | None) -> GenerationRecord:
     """Add what this machine knows to etcd's copy. The machine's own generation counts unless the cluster refuses it."""
     record = answer.record
     highest = generations.highest(system)
     if record.newest is None or (highest and not record.newest.includes(highest.lineage)):
         # etcd may have come from an old backup.
         record = replace(record, newest=combine([record.newest, *_ask_control_planes(system)]))
-    record = record.merge(_shared_parts(system, generations.record(system))).merge(ClusterRecord(target=confirmed))
+    record = record.merge(_shared_parts(system, generations.record(system))).merge(GenerationRecord(target=confirmed))
     record = replace(record, newest=record.newest.advance(highest) if record.newest else highest)
     if _is_etcd_machine(system):
         return record
@@ -157,17 +157,17 @@ def _is_etcd_machine(system: System) -> bool:
     return identity.identity(system).role == "etcd"
 
 
-def _shared_parts(system: System, record: ClusterRecord) -> ClusterRecord:
+def _shared_parts(system: System, record: GenerationRecord) -> GenerationRecord:
     """Return the parts that pass between etcd and this machine's disk.
 
     An etcd machine has its target from the content services, which must not be able to set the target in etcd.
     """
     if _is_etcd_machine(system):
-        return ClusterRecord(record.newest)
-    return ClusterRecord(record.newest, record.target, record.finished)
+        return GenerationRecord(record.newest)
+    return GenerationRecord(record.newest, record.target, record.finished)
 
 
-def _remember(system: System, record: ClusterRecord) -> None:
+def _remember(system: System, record: GenerationRecord) -> None:
     if record.finished and record.finished.generation != generations.of_credentials(system):
         record = replace(record, finished=None)  # after a restore, no surviving disk may have that generation's files
     try:
@@ -180,11 +180,11 @@ def _read(member: etcd.Etcd) -> Answer:
     """Read linearizably, so that a member that is cut off cannot give an old answer."""
     response = member.call("kv/range", {"key": etcd.encode(_KEY)}, seconds=_ETCD_TIMEOUT_S)
     [entry] = response.get("kvs", [{}])
-    record = _decode(base64.b64decode(entry.get("value", ""))) if entry else ClusterRecord()
+    record = _decode(base64.b64decode(entry.get("value", ""))) if entry else GenerationRecord()
     return Answer(member, record, entry.get("mod_revision", "0"), response["header"]["cluster_id"])
 
 
-def _decode(value: bytes) -> ClusterRecord:
+def _decode(value: bytes) -> GenerationRecord:
     """Raise EtcdError for an unreadable record, which a control plane from an old ISO would otherwise replace."""
     try:
         return parse_cached(_IN_ETCD, zlib.decompress(value))
@@ -195,7 +195,7 @@ def _decode(value: bytes) -> ClusterRecord:
     raise etcd.EtcdError(error.problem, error.remedy)
 
 
-def _swap(answer: Answer, record: ClusterRecord) -> bool:
+def _swap(answer: Answer, record: GenerationRecord) -> bool:
     """Store the record. Return False if another machine has written since the answer."""
     value = base64.b64encode(zlib.compress(record.to_json().encode())).decode()
     unchanged = {"key": etcd.encode(_KEY), "target": "MOD", "mod_revision": answer.revision}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from nodebake.protocol import consent
+from nodebake.protocol import approvals
 from nodebake.protocol.rollout import CONFIG_MAP, ROLLOUT, Rollout
 from nodebake.protocol.target import ClusterTarget
 from nodebake.protocol.typed_json import UnreadableRecord
@@ -22,14 +22,14 @@ def revision(api: Api) -> int:
 
 
 def allowed(api: Api, pending: Mapping[str, str]) -> list[str]:
-    """Return consent.allowed() for the stored rollout."""
-    return consent.allowed(*_read(api), pending)
+    """Return approvals.allowed() for the stored rollout."""
+    return approvals.allowed(*_read(api), pending)
 
 
 def rollout(api: Api) -> Rollout | None:
     """Return the stored rollout, unless it has come back with a backup of etcd."""
     stored, current_revision = _read(api)
-    return stored if stored and not consent.is_restored(stored, current_revision) else None
+    return stored if stored and not approvals.is_restored(stored, current_revision) else None
 
 
 def running(api: Api, target: ClusterTarget) -> Rollout | None:

@@ -1,4 +1,4 @@
-"""The record that says which generations the cluster has. No I/O.
+"""The generation record, which says which generations the cluster has. No I/O.
 
 etcd has the record, and each machine has a copy of the parts that concern it. Copies are joined only by merge(), which
 never lowers a part. So a control plane's disk repairs an etcd that was restored from an old backup.
@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import NamedTuple
 
 from . import paths
-from .descent import Head, Relation, combine, relation
+from .ancestry import Head, Relation, combine, relation
 from .generation import Generation
 from .rotation import Keys
 from .target import ClusterTarget, latest
@@ -35,11 +35,11 @@ class Finished(NamedTuple):
 
 
 @dataclass(frozen=True)
-class ClusterRecord:
+class GenerationRecord:
     """The cluster's generations. A part is None in a new cluster, and in a copy that lacks the part.
 
     Attributes:
-        newest: Decides about ancestry, revocations and members. See descent.py.
+        newest: Decides about ancestry, revocations and members. See ancestry.py.
         target: Decides about software, settings, objects and Helm releases. See target.py.
         finished: A control plane that is behind this state must not serve. A rollback does not lower the state.
         installed_by_hand: Name of a control plane -> the unfinished generation from its ISO or from `nodebake apply`.
@@ -52,7 +52,7 @@ class ClusterRecord:
     installed_by_hand: Mapping[str, Generation] = field(default_factory=dict)
     is_abandoned: bool = False
 
-    def merge(self, other: ClusterRecord) -> ClusterRecord:
+    def merge(self, other: GenerationRecord) -> GenerationRecord:
         """Return the later of each part. The order matters only if the copies contradict each other: this copy wins."""
         is_fork = self.newest and other.newest and relation(other.newest.lineage, self.newest.lineage) == Relation.FORK
         # What a fork has finished would put every control plane of this line out of service.
@@ -65,9 +65,9 @@ class ClusterRecord:
         }
         newest = combine([self.newest, other.newest])
         target = latest([self.target, other.target])
-        return ClusterRecord(newest, target, finished, unfinished, self.is_abandoned or other.is_abandoned)
+        return GenerationRecord(newest, target, finished, unfinished, self.is_abandoned or other.is_abandoned)
 
-    def with_installation(self, name: str, installed: Finished, control_planes: Iterable[str]) -> ClusterRecord:
+    def with_installation(self, name: str, installed: Finished, control_planes: Iterable[str]) -> GenerationRecord:
         """Add what a control plane has got without a rollout. The state is finished once all control planes have it.
 
         Args:
@@ -77,7 +77,7 @@ class ClusterRecord:
         """
         by_hand = {**self.installed_by_hand, name: installed.generation}
         is_everywhere = all(by_hand.get(other) == installed.generation for other in control_planes)
-        addition = ClusterRecord(finished=installed if is_everywhere else None)
+        addition = GenerationRecord(finished=installed if is_everywhere else None)
         return replace(self, installed_by_hand=by_hand).merge(addition)
 
     def to_json(self) -> str:
@@ -87,15 +87,15 @@ class ClusterRecord:
         return json.dumps(vars(self) | {"newest": newest, "target": target}, sort_keys=True)
 
     @classmethod
-    def parse(cls, text: str | bytes) -> ClusterRecord:
+    def parse(cls, text: str | bytes) -> GenerationRecord:
         """Parse a machine's copy, which is the result of to_json(). Raise UnreadableRecord."""
         return parse_cached(RECORD_FILE, text)
 
 
 RECORD_FILE = Reader(
-    ClusterRecord,
-    paths.CLUSTER_RECORD,
+    GenerationRecord,
+    paths.GENERATION_RECORD,
     "The machine replaces this copy when it reaches the cluster. If the cluster is gone, run:"
-    f" sudo rm {paths.CLUSTER_RECORD}",
+    f" sudo rm {paths.GENERATION_RECORD}",
     required=("newest", "target", "finished", "installed_by_hand"),
 )

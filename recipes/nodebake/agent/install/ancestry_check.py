@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from nodebake.protocol import descent, paths
-from nodebake.protocol.descent import Head
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol import ancestry, paths
+from nodebake.protocol.ancestry import Head
+from nodebake.protocol.generation_record import GenerationRecord
 
 from ..host import generations
 from ..host.system import System
-from . import cluster_record
+from . import generation_record
 
 
 def check(system: System, node_files: System, *, is_dry_run: bool) -> bool:
@@ -22,20 +22,20 @@ def check(system: System, node_files: System, *, is_dry_run: bool) -> bool:
     """
     if system.exists(paths.INSTALLED):
         generations.check(system)
-    offered = Head.from_files(lambda path: node_files.read(path, descent.MAX_BYTES))
+    offered = Head.from_files(lambda path: node_files.read(path, ancestry.MAX_BYTES))
     if offered is None:
         return True
-    cluster = cluster_record.find_newest(system, node_files)
+    cluster = generation_record.find_newest(system, node_files)
     # A machine that has never been part of a cluster may change to any build, such as that of the other machines.
     highest = generations.highest(system) if cluster or system.exists(paths.INSTALLED) else None
     newest = cluster.advance(highest) if cluster else highest
-    needed_id = descent.id_to_type(offered, newest)
+    needed_id = ancestry.id_to_type(offered, newest)
     typed_id = needed_id if is_dry_run else system.text(paths.TYPED_ID) or ""
-    if error := descent.artifact_refusal(offered, cluster, highest, typed_id):
+    if error := ancestry.artifact_refusal(offered, cluster, highest, typed_id):
         raise error
     if is_dry_run:
-        for line in descent.describe(offered, newest, generations.of_node_files(system)):
+        for line in ancestry.describe(offered, newest, generations.of_node_files(system)):
             print(line)
     elif newest and needed_id:
-        generations.remember(system, ClusterRecord(newest.merge(offered)))
-    return highest is None or descent.refusal(highest, cluster) is None
+        generations.remember(system, GenerationRecord(newest.merge(offered)))
+    return highest is None or ancestry.refusal(highest, cluster) is None

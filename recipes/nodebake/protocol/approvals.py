@@ -1,7 +1,7 @@
 """Decide what may be removed from a cluster: only what the confirmed plan of the current update has named. No I/O.
 
-Rollout.consent maps the title of each removal to the object's UID. Helm releases and etcd members have the UID "".
-transitions.py stores the consent when an update starts, and discards it when the update ends.
+Rollout.consent maps the title of each approved removal to the object's UID. Helm releases and etcd members have
+the UID "". transitions.py stores the approvals when an update starts, and discards them when the update ends.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def allowed(rollout: Rollout | None, revision: int, pending: Mapping[str, str]) 
 
 
 def without_replaceable(confirmed: Mapping[str, str]) -> dict[str, str]:
-    """Return the consent that remains if an update finishes without some of its objects, releases or workloads.
+    """Return the approvals that remain if an update finishes without some of its objects, releases or workloads.
 
     Nobody can know which removed object a failed one was meant to replace, so all objects and releases stay.
     """

@@ -35,7 +35,7 @@ Answer = Disk | Interface | str
 Answers = Mapping[Question, Answer]
 
 
-class Survey:
+class HardwareCheck:
     """The result of one comparison. An answer lapses if its disk has changed or is gone.
 
     Attributes:

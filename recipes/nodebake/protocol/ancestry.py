@@ -1,4 +1,4 @@
-"""Decide whether the cluster takes a generation. Every entrance uses these functions. No I/O.
+"""Decide whether the cluster takes a generation. ISOs, tarballs and bundles all pass these checks. No I/O.
 
 The cluster only fast-forwards: it takes its own generation again, or a descendant. Numbers decide nothing here,
 because two clones of a repository count independently.

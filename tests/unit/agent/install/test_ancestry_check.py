@@ -12,9 +12,9 @@ from nodebake.agent.cli import main as cli
 from nodebake.agent.host import generations
 from nodebake.agent.install.artifact import Artifact
 from nodebake.protocol import paths
-from nodebake.protocol.descent import Head
+from nodebake.protocol.ancestry import Head
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.generation_record import GenerationRecord
 from tests.support.follower import VERSIONS
 from tests.support.generations import ADOPTION, FIRST, FORK, NEWEST, REKEYED
 from tests.support.machine import Machine
@@ -42,7 +42,7 @@ def test_a_machine_only_moves_forward_even_after_a_rollback(machine: Machine, he
 def test_a_machine_with_a_fork_is_repaired_once_it_has_met_the_cluster(machine: Machine) -> None:
     assert machine.install(artifact(machine, FORK)) == 0
     assert generations.record(machine.system).newest is None
-    generations.remember(machine.system, ClusterRecord(NEWEST))
+    generations.remember(machine.system, GenerationRecord(NEWEST))
     assert machine.install(artifact(machine, REKEYED)) == 0
     assert cli.main(["install", "--reason=rollback"]) == ExitCode.NO_MEDIA
     assert machine.install(artifact(machine, FORK)) == ExitCode.REFUSED_GENERATION
@@ -64,7 +64,7 @@ def test_apply_shows_an_adoption_and_asks_for_the_id(
         )
 
     assert machine.install(artifact(machine, NEWEST)) == 0
-    generations.remember(machine.system, ClusterRecord(NEWEST))
+    generations.remember(machine.system, GenerationRecord(NEWEST))
     monkeypatch.setattr(apply, "_change", lambda *_: machine.install(artifact(machine, ADOPTION)))
     monkeypatch.setattr(apply, "subprocess", Mock(run=run))
     monkeypatch.setattr(apply, "Path", machine.path)

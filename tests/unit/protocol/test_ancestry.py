@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodebake.protocol.descent import Head, artifact_refusal, bundle_refusal, combine, describe, refusal
+from nodebake.protocol.ancestry import Head, artifact_refusal, bundle_refusal, combine, describe, refusal
 from nodebake.protocol.facts import FIXED, REVOKED, Topic
 from tests.support.generations import ADOPTION, FIRST, FORK, NEWEST, REKEYED, child
 
