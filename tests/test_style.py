@@ -1,5 +1,6 @@
 """The rules that hold for every file of the project: types, lint, shell, and the direction of imports."""
 
+import ast
 import re
 import subprocess
 import sys
@@ -54,6 +55,20 @@ def test_packages_do_not_list_their_files() -> None:
     """Such a list is out of date after the next move."""
     packages = (ROOT / "recipes").rglob("__init__.py")
     assert [path for path in packages if re.search(r"^ +\w+(\.py|/) ", path.read_text(), re.MULTILINE)] == []
+
+
+def test_docstrings_begin_with_a_verb_or_a_name() -> None:
+    """Write "Return whether ..." or "The origin of ...". A clause alone, such as "What is left", reads as a riddle."""
+    clause = re.compile(r"(What|Whatever|Whether|Which|Who|Whom|Whose|Where|When|Why|How|Of)\b")
+    documented = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
+    riddles = [
+        f"{path.relative_to(ROOT)}:{node.body[0].lineno}"
+        for path in files()
+        if path.suffix == ".py"
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, documented) and clause.match(ast.get_docstring(node) or "")
+    ]
+    assert riddles == []
 
 
 def test_the_top_level_is_as_fixed() -> None:

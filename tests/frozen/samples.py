@@ -25,7 +25,7 @@ def archive(version: str, part: str) -> Path:
 
 @dataclass(frozen=True)
 class Sample:
-    """What one release has stored. Its parts are unpacked below `folder`."""
+    """The data that one release has stored. Its parts are unpacked below `folder`."""
 
     version: str
     folder: Path

@@ -1,4 +1,4 @@
-"""What kubectl has exported from one real control plane passes the build's checks, and works in another one."""
+"""Objects that kubectl has exported from one real control plane pass the build's checks, and work in another one."""
 
 import json
 import subprocess

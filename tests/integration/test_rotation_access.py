@@ -1,4 +1,4 @@
-"""Whatever `doit rekey` replaces, an administrator keeps access. kubectl, the API servers and the controller are real.
+"""An administrator keeps access after every `doit rekey`. kubectl, the API servers and the controller are real.
 
 Two API servers share one etcd. The first keeps the cluster's first keys, like a control plane that still waits for its
 turn. The second gets the certificates of each round. The controller has only the objects from before the update, as

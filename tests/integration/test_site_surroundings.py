@@ -1,4 +1,4 @@
-"""What lies in a site's directory, or cannot be read there, does not mislead a command."""
+"""Stray or unreadable files in a site's directory do not mislead a command."""
 
 import os
 import subprocess

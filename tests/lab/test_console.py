@@ -1,4 +1,4 @@
-"""What an operator sees at a machine's console: a legacy BIOS, a second serial port, no network, and a first try."""
+"""Test a machine's console: a legacy BIOS, a second serial port, no network, and a first try."""
 
 import os
 import re

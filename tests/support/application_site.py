@@ -41,7 +41,7 @@ _PROVISIONER = {"pv.kubernetes.io/provisioned-by": "example.com/test"}
 
 
 class Start(NamedTuple):
-    """What a pod has found. `password` is that of the Secret `db`."""
+    """The data that a pod has found. `password` is that of the Secret `db`."""
 
     namespace: str
     image: str

@@ -27,7 +27,7 @@ _CHANGED_BY_HAND = ("networking.flannelBackend", "operatingSystem.diskEncryption
 
 
 class Relation(Enum):
-    """How an offered generation relates to a known one."""
+    """The relation of an offered generation to a known one."""
 
     SAME = auto()  # also another round of the same key rotation
     ANCESTOR = auto()

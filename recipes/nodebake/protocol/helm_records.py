@@ -1,4 +1,4 @@
-"""How the build host and the controller run Helm, and protect its release records."""
+"""The settings with which the build host and the controller run Helm, and protect its release records."""
 
 POLICY = "nodebake-helm-records"  # the admission policy, and its binding to all Secrets with REVISION_LABEL
 # The revision that a run of Nodebake creates. An administrator's later revision inherits the label, not the number.

@@ -4,7 +4,7 @@ The rules are those of kubectl 1.37: k8s.io/apimachinery/pkg/util/yaml splits th
 go.yaml.in/yaml/v2 (resolve.go, decode.go) gives each scalar its type. `y` is true, 0o17 and 017 are 15, 1e3 is 1000,
 and a date is text. The API server then gets JSON, in which 1.0 and 1 are the same number.
 
-Of all machines, only control planes have the package yaml.
+Among the machines, only control planes have the package yaml.
 """
 
 from __future__ import annotations

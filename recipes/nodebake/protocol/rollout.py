@@ -142,7 +142,7 @@ def poll_interval(machines: int, *, at_least: float = 5) -> float:
 
 
 class Pace(NamedTuple):
-    """How fast the batches of workers go. Servers and canaries are much slower, so their turns are not measured.
+    """The speed of the workers' batches. Servers and canaries are much slower, so their turns are not measured.
 
     Attributes:
         turns: Identifies the round, the attempt and the kind of the measured turns, or "" for no measurement.

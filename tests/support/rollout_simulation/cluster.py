@@ -61,7 +61,7 @@ class Etcd:
 
 @dataclass
 class Expectations:
-    """What the invariants expect. No decision reads it.
+    """The state that the invariants expect. No decision reads it.
 
     Attributes:
         plans: The founders' build, and the build of each confirmed plan.

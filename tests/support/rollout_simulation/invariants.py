@@ -1,4 +1,4 @@
-"""What must hold at each step. The functions compare the agent's decisions with the expectations and the disks."""
+"""The invariants of each step. The functions compare the agent's decisions with the expectations and the disks."""
 
 from collections.abc import Mapping, Sequence
 

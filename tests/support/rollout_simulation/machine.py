@@ -18,7 +18,7 @@ from .media import Edition
 
 @dataclass(frozen=True)
 class Disk:
-    """What a reinstallation replaces.
+    """The state that a reinstallation replaces.
 
     Attributes:
         highest: The newest node files that the machine has had, also in an activation that has failed.

@@ -68,7 +68,7 @@ class MachineRow:
 
     @property
     def fault(self) -> str:
-        """Why the machine is not healthy, or "". A silent machine explains the state of its Node."""
+        """Return why the machine is not healthy, or "". A silent machine explains the state of its Node."""
         if self.health == ReportedHealth.NO_REPORT:
             return "no report"
         states = [state for state in self.node if state not in ("Ready", _CORDONED)]

@@ -20,7 +20,7 @@ _START_S = 120  # for a pod outside these workloads, such as the short-lived pod
 
 @dataclass
 class Running:
-    """What runs in the cluster.
+    """The state of the cluster's workloads.
 
     Attributes:
         workloads: The objects of KINDS.

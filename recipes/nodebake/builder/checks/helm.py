@@ -103,7 +103,7 @@ class Release:
 
     @property
     def needs_server(self) -> bool:
-        """Whether every call of render_in_isolation() has failed."""
+        """Return whether every call of render_in_isolation() has failed."""
         return self._isolated_rendering is None
 
     @cached_property

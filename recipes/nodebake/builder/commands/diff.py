@@ -31,7 +31,7 @@ class Machine(NamedTuple):
 
 @dataclass(frozen=True)
 class _Change:
-    """How one machine changes. The names of the attributes are the keys in the JSON output.
+    """The change of one machine. The names of the attributes are the keys in the JSON output.
 
     Attributes:
         status: "unknown" if only the parts in `unknown` may differ. Only that and "changed" have further values.

@@ -279,7 +279,7 @@ class BackupTarget:
 
 @dataclass(frozen=True, slots=True)
 class DownloadHost:
-    """How the build host reaches one server. Machines get none of this, and the files are read only for a download."""
+    """The build host's settings for one server. Machines get none of them, and only a download reads the files."""
 
     host: str  # as in URLs, without the port 443
     where: Location  # the entry in the cluster file

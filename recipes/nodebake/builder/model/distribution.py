@@ -10,7 +10,7 @@ from nodebake.protocol.daemons import CONTENT_PORT
 
 @dataclass(frozen=True, slots=True)
 class Fetch:
-    """Where and when a machine downloads its payload during first boot.
+    """The servers and the time for the download of a machine's payload during first boot.
 
     Attributes:
         url: One or several base URLs, separated by spaces. Each blob is at URL/DIGEST.

@@ -25,7 +25,7 @@ USERS: dict[str, int] = {
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """Where a file came from, for the manifest and the report."""
+    """The source of a file, for the manifest and the report."""
 
     component: str
     version: str

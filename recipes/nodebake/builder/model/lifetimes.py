@@ -1,4 +1,4 @@
-"""How long certificates are valid at most.
+"""The maximum lifetimes of certificates.
 
 credentials/profiles.py lets the certificates of different machines expire on different days.
 """

@@ -92,7 +92,7 @@ class Build:
 
     @property
     def updates_debian(self) -> bool:
-        """Whether `doit update` and `doit export` take Debian's updates. An import brings its own versions."""
+        """Return whether `doit update` and `doit export` take Debian's updates. An import brings its own versions."""
         default = "locked" if self.host.imported else self.cluster.packages
         return (self.debian or default) == "current"
 
@@ -143,7 +143,7 @@ class Build:
 
     @property
     def has_store_in_site(self) -> bool:
-        """Whether the secret store is next to the cluster file."""
+        """Return whether the secret store is next to the cluster file."""
         return self.store_dir.resolve() == store.default_directory(self.cluster.file).resolve()
 
     def _recipient(self, cluster_id: str) -> str:

@@ -1,4 +1,4 @@
-"""How often, and after which delay, a failed download or upload is tried again."""
+"""The number of retries of a failed download or upload, and their delays."""
 
 from dataclasses import dataclass
 

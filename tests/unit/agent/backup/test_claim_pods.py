@@ -1,4 +1,4 @@
-"""When a restore may stop the pods of a claim."""
+"""Test when a restore may stop the pods of a claim."""
 
 from unittest.mock import Mock
 

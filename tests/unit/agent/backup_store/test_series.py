@@ -1,4 +1,4 @@
-"""Which copies of one name belong together, and when only the operator can choose among them."""
+"""Test which copies of one name belong together, and when only the operator can choose among them."""
 
 from unittest.mock import Mock
 

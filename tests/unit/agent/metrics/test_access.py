@@ -1,4 +1,4 @@
-"""How long a decision about a token is valid."""
+"""Test how long a decision about a token is valid."""
 
 from http import HTTPStatus
 

@@ -1,4 +1,4 @@
-"""When `nodebake restore namespace` lets the operator choose, and what it offers."""
+"""Test when `nodebake restore namespace` lets the operator choose, and what it offers."""
 
 import io
 from contextlib import nullcontext

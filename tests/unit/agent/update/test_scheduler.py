@@ -292,7 +292,7 @@ def estimates(**reports: MachineReport) -> list[str]:
 
 
 def test_only_completed_batches_of_workers_predict_the_time_left() -> None:
-    """When seven minutes are left, the average of all turns would give more than an hour."""
+    """The average of all turns would give more than an hour when seven minutes are left."""
     assert estimates() == [""] * 5 + [f"about {minutes} min" for minutes in range(9, 0, -1)]
 
 

@@ -14,7 +14,7 @@ from .state import MemberRecord, MemberState, Origin, cluster_id, clusters_of, h
 
 
 class CandidateKind(StrEnum):
-    """Where the data of a candidate is."""
+    """The location of a candidate's data."""
 
     MEMBER = "member"
     SET_ASIDE = "set aside"

@@ -14,7 +14,7 @@ from nodebake.protocol.typed_json import CHECK_VERSIONS, Reader
 
 @dataclass(frozen=True)
 class Origin:
-    """How an etcd cluster began. Each member copies it from the cluster that it joins.
+    """The origin of an etcd cluster. Each member copies it from the cluster that it joins.
 
     Attributes:
         cluster: The cluster's ID, in hex. Empty if the member's record was lost.
@@ -226,7 +226,7 @@ class ClusterView:
 
     @property
     def origin(self) -> Origin:
-        """How the cluster began. A member that has lost its record knows only the defaults."""
+        """Return the cluster's origin. A member that has lost its record knows only the defaults."""
         return max((machine.record.origin for machine in self.machines), key=lambda origin: origin.first_revision)
 
     @property

@@ -105,7 +105,7 @@ class Step(NamedTuple):
 
 
 class Verdict(Enum):
-    """What a machine does."""
+    """The action that a machine takes."""
 
     RUN = auto()  # as it is
     WAIT = auto()  # for another plan

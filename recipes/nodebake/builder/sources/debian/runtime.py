@@ -92,7 +92,7 @@ def _build(selection: Selection, debs: Sequence[Fetched], arch: Arch, cluster: C
 
 
 class Listing(NamedTuple):
-    """What the checks and the bill of materials need from an archive of obtain().
+    """The description of an archive of obtain(), for the checks and the bill of materials.
 
     Attributes:
         heads: Path of each file -> the first bytes of a program, which tell its architecture. Otherwise empty.
