@@ -108,7 +108,8 @@ def test_the_code_layout_names_every_package_and_only_files_that_exist() -> None
     text = runbook.section("code-layout")
     folders = [ROOT, *(ROOT / "recipes" / name for name in ("", "nodebake", "nodebake/builder", "nodebake/agent"))]
     paths = set(re.findall(r"`([\w/]+(?:/|\.py))`", text))
-    assert {path for path in paths if not any((folder / path).exists() for folder in folders)} == set()
+    packages = [file.parent for file in (ROOT / "recipes").rglob("__init__.py")]
+    assert {path for path in paths if not any((folder / path).exists() for folder in folders + packages)} == set()
     assert {f"{file.parent.name}/" for folder in folders[1:] for file in folder.glob("*/__init__.py")} <= paths
 
 

@@ -41,7 +41,7 @@ A machine's disk is stolen:
 An encrypted disk is stolen:
   - lab/test_encryption.py::test_only_the_tpm_and_the_recovery_key_open_the_disk
   - integration/test_iso_passphrase.py::test_rekey_replaces_the_passphrase_and_keeps_recovery_keys_readable
-  - unit/agent/install/test_preflight.py::test_disk_encryption_refuses_a_new_machine_without_dm_crypt
+  - unit/agent/install/checks/test_preflight.py::test_disk_encryption_refuses_a_new_machine_without_dm_crypt
   - unit/installer/test_old_data.py::test_overwriting_is_repeated_after_a_power_cut
 
 An administrator's kubeconfig is stolen:
@@ -105,7 +105,7 @@ A client attacks the content service:
   - integration/test_content.py::test_requests_need_the_right_certificate
   - integration/test_content.py::test_a_machine_gets_only_its_own_files_and_reports_only_for_itself
   - integration/test_content.py::test_of_its_own_blobs_a_control_plane_publishes_only_intact_parts_for_all_pools
-  - unit/agent/update/test_follower.py::test_an_old_order_to_roll_back_does_not_run_after_a_reboot
+  - unit/agent/update/machine/test_follower.py::test_an_old_order_to_roll_back_does_not_run_after_a_reboot
   - integration/test_content.py::test_administrators_are_refused_without_an_api_server
   - integration/test_served_images.py::test_only_the_nodes_of_its_pools_get_a_limited_image
   - integration/test_content_server.py::test_a_revocation_ends_the_rights_of_an_open_connection
@@ -161,7 +161,7 @@ A read-only kubeconfig is abused:
 A tenant attacks the backup of volumes:
   - integration/test_volume_copies.py::test_a_hostile_tenant_stops_only_its_own_copies
   - unit/agent/volume_service/test_tar_check.py::test_anything_else_is_refused
-  - unit/protocol/test_claims.py::test_an_unusable_command_is_named
+  - unit/protocol/backups/test_claims.py::test_an_unusable_command_is_named
   - integration/test_volume_copies.py::test_a_slow_namespace_stops_neither_other_namespaces_nor_a_command
   - integration/test_volume_transport.py::test_a_large_claim_leaves_room_for_a_small_one
 
@@ -198,8 +198,8 @@ A tenant escalates through Helm:
 A tenant interferes with removals:
   - integration/test_object_record.py::test_a_tenants_owner_references_block_nothing_and_keep_no_permission
   - integration/test_chart_installer.py::test_an_upgrade_deletes_nothing_that_holds_data
-  - unit/agent/update/test_volume_plan.py::test_a_revocation_does_not_wait_for_a_copy
-  - unit/agent/update/test_volume_plan.py::test_a_key_rotation_needs_more_than_yes_only_if_it_skips_a_copy
+  - unit/agent/update/command/claims/test_volume_plan.py::test_a_revocation_does_not_wait_for_a_copy
+  - unit/agent/update/command/claims/test_volume_plan.py::test_a_key_rotation_needs_more_than_yes_only_if_it_skips_a_copy
 
 A user attacks the controller:
   - integration/test_own_objects.py::test_no_request_of_another_user_changes_a_config_map_of_nodebake
@@ -225,8 +225,8 @@ A low-privilege client floods the API:
 A daemon is compromised:
   - integration/test_overlays.py::test_exposure
   - integration/test_overlays.py::test_keys_come_from_root
-  - unit/agent/update/test_prepare.py::test_the_content_store_gets_links_to_verified_images_only
-  - unit/agent/update/test_prepare.py::test_the_content_service_cannot_redirect_a_link
+  - unit/agent/update/machine/test_prepare.py::test_the_content_store_gets_links_to_verified_images_only
+  - unit/agent/update/machine/test_prepare.py::test_the_content_service_cannot_redirect_a_link
   - lab/test_scenarios.py::test_all_findings_of_the_cis_benchmark_are_explained
 
 A node is compromised:
@@ -242,9 +242,9 @@ An attacker is at a machine's console:
 
 The operating system is changed:
   - unit/installer/test_seed.py::test_a_changed_file_is_refused
-  - unit/protocol/test_manifest.py::test_no_kind_stands_in_for_another
+  - unit/protocol/artifacts/test_manifest.py::test_no_kind_stands_in_for_another
   - unit/installer/test_seed.py::test_only_the_intact_tarball_of_this_machine_is_accepted
-  - unit/agent/update/test_os_trial.py::test_a_slot_that_reads_back_wrong_is_not_started
+  - unit/agent/update/machine/test_os_trial.py::test_a_slot_that_reads_back_wrong_is_not_started
   - integration/test_handover.py::test_verify_refuses_every_changed_or_unlisted_file
 
 A mirror or registry is malicious:
@@ -255,12 +255,12 @@ A mirror or registry is malicious:
   - integration/test_hostile.py::test_any_documents_from_a_registry
   - integration/test_hostile.py::test_an_endless_download_is_stopped
   - integration/test_hostile.py::test_a_password_is_never_sent_in_the_clear
-  - unit/builder/sources/test_credentials.py::test_a_mirror_does_not_get_upstreams_password
-  - unit/builder/sources/test_credentials.py::test_a_mirror_of_the_token_service_gets_no_password
-  - unit/builder/sources/test_credentials.py::test_a_login_does_not_follow_a_redirect
+  - unit/builder/sources/http/test_credentials.py::test_a_mirror_does_not_get_upstreams_password
+  - unit/builder/sources/http/test_credentials.py::test_a_mirror_of_the_token_service_gets_no_password
+  - unit/builder/sources/http/test_credentials.py::test_a_login_does_not_follow_a_redirect
   - integration/test_debian.py::test_apt_uses_the_proxy_mirror_ca_and_login_of_the_build_host
-  - unit/builder/sources/test_credentials.py::test_another_host_cannot_request_the_password_after_a_redirect
-  - unit/builder/sources/test_download.py::test_a_file_with_a_wrong_digest_is_kept_apart_and_not_requested_again
+  - unit/builder/sources/http/test_credentials.py::test_another_host_cannot_request_the_password_after_a_redirect
+  - unit/builder/sources/http/test_download.py::test_a_file_with_a_wrong_digest_is_kept_apart_and_not_requested_again
   - unit/builder/sources/test_checksums.py::test_the_lock_file_and_upstreams_checksum_must_agree
   - integration/test_fetch.py::test_a_wrong_payload_is_an_error_and_removed
   - integration/test_debian.py::test_versions_are_not_chosen_without_a_security_index
@@ -280,7 +280,7 @@ A chart or manifest is malicious:
   - unit/builder/formats/test_helm.py::test_a_link_cannot_add_a_file_of_the_site
   - unit/builder/formats/test_unsafe_charts.py::test_a_link_must_not_leave_an_archive
   - unit/builder/site/test_secret_files.py::test_git_runs_no_command_of_a_suppliers_repository
-  - unit/builder/sources/test_known_hosts.py::test_an_unknown_registry_is_not_even_looked_up
+  - unit/builder/sources/http/test_known_hosts.py::test_an_unknown_registry_is_not_even_looked_up
 
 A signed image or chart is replaced:
   - integration/test_oci_artifacts.py::test_a_release_needs_the_signature_of_its_chart
@@ -291,7 +291,7 @@ A signed image or chart is replaced:
   - integration/test_oci_artifacts.py::test_an_attestation_is_not_a_signature
 
 An image archive is malicious:
-  - unit/protocol/test_image_archive.py::test_a_false_digest_is_refused
+  - unit/protocol/images/test_image_archive.py::test_a_false_digest_is_refused
   - integration/test_oci_artifacts.py::test_an_archive_cannot_replace_a_pinned_image
   - unit/builder/sources/test_images.py::test_an_unsuitable_archive_is_refused
   - unit/builder/sources/test_images.py::test_two_images_with_the_same_name_are_refused
@@ -355,7 +355,7 @@ Files in `build/` are changed:
   - integration/test_debian.py::test_unpacked_files_are_removed_after_use
   - integration/test_debian.py::test_the_index_and_settings_of_an_earlier_run_are_not_used
   - unit/builder/sources/test_binaries.py::test_changed_sources_in_gos_module_cache_are_not_compiled
-  - unit/builder/sources/test_download.py::test_the_cache_rejects_damaged_files
+  - unit/builder/sources/http/test_download.py::test_the_cache_rejects_damaged_files
 
 A workload attacks the host of a rehearsal:
   - unit/builder/lab/test_devices.py::test_only_harmless_devices_can_be_opened
@@ -398,7 +398,7 @@ Old installation media are used:
   - integration/test_machine.py::test_a_machine_that_does_not_match_is_refused_and_not_changed
   - integration/test_machine.py::test_an_installed_machine_ignores_isos
   - lab/test_machines.py::test_an_installed_machine_ignores_foreign_media_when_it_reboots
-  - unit/agent/install/test_accounts.py::test_an_old_iso_grants_only_what_the_cluster_still_has
+  - unit/agent/install/logins/test_accounts.py::test_an_old_iso_grants_only_what_the_cluster_still_has
   - lab/test_old_iso.py::test_a_server_from_an_expired_iso_is_current_before_its_node_appears
   - unit/builder/artifacts/test_trust.py::test_a_seed_of_another_machine_is_refused
   - unit/builder/artifacts/test_trust.py::test_a_seed_is_valid_from_the_build_until_install_by

@@ -77,7 +77,7 @@ PENDING_PHASES = ("preparing", "ready", "activating", "stale")
 PYTHON = "/opt/nodebake/current/bin/python3.*"  # a shell pattern: the payload has one Python, that of its Debian
 ON_HOST = ("/usr/bin/nsenter", "--target=1", "--mount", "--root", "--wd", "--")
 ROLLOUT = "configmap/nodebake-update"
-PUBLISHED = "nodebake-status"  # the ConfigMap that agent/status/published.py writes
+PUBLISHED = "nodebake-status"  # the ConfigMap that agent/status/cluster/published.py writes
 READER = "nodebake:reader"  # the Role. Its bindings are READER:NAME, and their users READER:NAME:ID
 READER_LABEL = "nodebake.local/reader"
 READER_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,29}[a-z0-9])?")  # a certificate's common name has 64 characters

@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from nodebake.protocol import restarts
+from nodebake.protocol.machine import restarts
 from tests.bench import images, measure
 from tests.bench.comparison import LIMIT
 from tests.conftest import ROOT, copy_project

@@ -17,9 +17,10 @@ from pathlib import Path
 
 from nodebake.agent.content.client import client_context
 from nodebake.agent.host.files import write_atomic
-from nodebake.protocol import image_catalog, paths
-from nodebake.protocol.daemons import CONTENT_PORT
-from nodebake.protocol.image_catalog import BakedBlob, Catalog
+from nodebake.protocol import paths
+from nodebake.protocol.images import image_catalog
+from nodebake.protocol.images.image_catalog import BakedBlob, Catalog
+from nodebake.protocol.machine.daemons import CONTENT_PORT
 from tests.bench import flood, table
 from tests.bench.measure import Goal
 from tests.support import content

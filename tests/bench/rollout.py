@@ -22,7 +22,7 @@ from math import ceil, inf
 from pathlib import Path
 
 from nodebake.agent.content.client import Client, ContentError, client_context
-from nodebake.agent.controller import object_record
+from nodebake.agent.controller.objects import object_record
 from nodebake.agent.kube.resources import CONFIG_MAPS, NODES
 from nodebake.agent.update.coordinator import scheduler
 from nodebake.agent.update.machine import assessment
@@ -31,8 +31,8 @@ from nodebake.builder.credentials import store
 from nodebake.builder.credentials.profiles import CONTENT_CA, PKI
 from nodebake.builder.render import overlays
 from nodebake.protocol import paths
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.rollout import (
+from nodebake.protocol.updates.generation import Generation, Lineage
+from nodebake.protocol.updates.rollout import (
     CONFIG_MAP,
     WORKING_STATES,
     MachineReport,
@@ -41,8 +41,8 @@ from nodebake.protocol.rollout import (
     RolloutState,
     poll_interval,
 )
-from nodebake.protocol.rotation import Keys
-from nodebake.protocol.update_round import MachineEntry, UpdateRound
+from nodebake.protocol.updates.rotation import Keys
+from nodebake.protocol.updates.update_round import MachineEntry, UpdateRound
 from tests.bench import flood, table
 from tests.bench.measure import Goal
 from tests.conftest import ROOT

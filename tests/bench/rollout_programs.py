@@ -17,9 +17,9 @@ from nodebake.agent.update.coordinator import transitions
 from nodebake.agent.update.coordinator.main import Coordinator
 from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
 from nodebake.protocol import paths
-from nodebake.protocol.generation import Generation
-from nodebake.protocol.rollout import Rollout
-from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.updates.generation import Generation
+from nodebake.protocol.updates.rollout import Rollout
+from nodebake.protocol.updates.target import Build, ClusterTarget
 
 
 def coordinate(name: str) -> None:

@@ -33,7 +33,7 @@ def journal(*moments: float) -> list[tuple[float, str]]:
 
 def test_first_boot_prints_the_messages_that_the_lab_waits_for() -> None:
     sources = (overlays.OVERLAYS / "common" / FIRST_BOOT).read_text()
-    sources += "".join(file.read_text() for file in (overlays.AGENT / "install").glob("*.py"))
+    sources += "".join(file.read_text() for file in (overlays.AGENT / "install").rglob("*.py"))
     for message in MESSAGES:
         assert message in STEPS.values() or re.search(rf'(say |log\.info\()"{message}', sources), message
     assert re.findall(r'progress.begin\("(\w+)"\)', sources) == list(STEPS)

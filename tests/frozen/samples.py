@@ -10,7 +10,7 @@ from pathlib import Path
 
 from nodebake.agent.host.system import System
 from nodebake.builder.site import history_file
-from nodebake.protocol.generation import Generation
+from nodebake.protocol.updates.generation import Generation
 
 FOLDER = Path(__file__).parent
 CLUSTER = "frozen"

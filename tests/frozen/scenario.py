@@ -9,8 +9,9 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from nodebake.agent.host.files import write_atomic
-from nodebake.protocol import paths, receipt
+from nodebake.protocol import paths
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates import receipt
 from tests.frozen.samples import CLUSTER
 from tests.lab import checks, workload
 from tests.lab.lab import Lab

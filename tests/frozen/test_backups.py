@@ -14,8 +14,8 @@ from nodebake.agent.backup_store import added_images, catalog, objects
 from nodebake.agent.backup_store.index import Contents
 from nodebake.agent.content.index import FINISHED, parse_entries
 from nodebake.agent.content.store import IMAGE, Store
-from nodebake.agent.controller import object_record
 from nodebake.agent.controller.inventory import title
+from nodebake.agent.controller.objects import object_record
 from nodebake.agent.etcd import backup_target, backups, database, target_owner, uploads
 from nodebake.agent.host import generations
 from nodebake.agent.host.system import System

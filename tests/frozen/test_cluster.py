@@ -10,20 +10,22 @@ from nodebake.agent.backup import downtime, namespace_restores
 from nodebake.agent.backup.hold_owner import Owner
 from nodebake.agent.backup_store import bound_claims, series
 from nodebake.agent.backup_store.target_status import TargetStatus
-from nodebake.agent.controller import inventory_configmap, object_record
+from nodebake.agent.controller import inventory_configmap
 from nodebake.agent.controller.charts import managed_releases, releases
 from nodebake.agent.controller.charts.records import ReleaseRecords
 from nodebake.agent.controller.charts.release_rollback import ReleaseRollback
 from nodebake.agent.controller.charts.stored_release import Revision, StoredRelease
-from nodebake.agent.controller.checkpoint import Checkpoint, Kind
+from nodebake.agent.controller.objects import object_record
+from nodebake.agent.controller.objects.checkpoint import Checkpoint, Kind
 from nodebake.agent.kube.client import Api, ApiError
 from nodebake.agent.restore.application import work
-from nodebake.agent.update.command import earlier_data, node_files, volume_obstacles
+from nodebake.agent.update.command import node_files
+from nodebake.agent.update.command.claims import earlier_data, volume_obstacles
 from nodebake.agent.update.coordinator import held_claims, readiness, rollout_configmap
 from nodebake.agent.volumes import set_aside_list, verified_copies
 from nodebake.agent.volumes.directory import Directory, LocalVolume
-from nodebake.protocol.rollout import RolloutState
-from nodebake.protocol.target import Build
+from nodebake.protocol.updates.rollout import RolloutState
+from nodebake.protocol.updates.target import Build
 from tests.frozen.samples import Sample
 
 

@@ -18,8 +18,11 @@ from nodebake.agent.etcd import backup_target, backups, uploads
 from nodebake.agent.etcd.member import data, roster
 from nodebake.agent.host import crypto, generations, identity, last_rollout
 from nodebake.agent.host.system import System
-from nodebake.agent.install import generation_store, move_from_0_3, preflight, removed_logins, rollback
+from nodebake.agent.install import move_from_0_3, rollback
 from nodebake.agent.install.artifact import Reason, installed_files
+from nodebake.agent.install.checks import preflight
+from nodebake.agent.install.logins import removed_logins
+from nodebake.agent.install.store import generation_store
 from nodebake.agent.kube import api_servers
 from nodebake.agent.status import addons, cluster_objects, etcd_disk, first_boot, target
 from nodebake.agent.update import bundle, progress
@@ -28,9 +31,11 @@ from nodebake.agent.update.machine import activation
 from nodebake.agent.volume_service import changed_files, holds, set_aside_expiry
 from nodebake.agent.volumes import scan, set_aside, set_aside_list
 from nodebake.agent.volumes.directory import Directory, LocalVolume
-from nodebake.protocol import facts, netplan, paths, restarts, rotation, versions
-from nodebake.protocol.parts import PartDescription
-from nodebake.protocol.rollout import RolloutState
+from nodebake.protocol import paths, versions
+from nodebake.protocol.artifacts.parts import PartDescription
+from nodebake.protocol.machine import netplan, restarts
+from nodebake.protocol.updates import facts, rotation
+from nodebake.protocol.updates.rollout import RolloutState
 from tests.frozen.samples import CLUSTER, Sample
 from tests.lab.lost_site import ADDED_IMAGE, MOUNT_POINT
 

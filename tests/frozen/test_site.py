@@ -15,8 +15,9 @@ from nodebake.builder.credentials.encryption import Key, read_recipients
 from nodebake.builder.site import history, history_file, site_version
 from nodebake.builder.sources.debian.versions import debian_versions
 from nodebake.builder.tasks.prepare import prepare_build
-from nodebake.protocol import ancestry, paths, receipt
-from nodebake.protocol.facts import Topic
+from nodebake.protocol import paths
+from nodebake.protocol.updates import ancestry, receipt
+from nodebake.protocol.updates.facts import Topic
 from tests.conftest import copy_project, remove_folder
 from tests.frozen.samples import CLUSTER, Sample
 from tests.lab import workload

@@ -20,8 +20,8 @@ from nodebake.builder.site import lock_file
 from nodebake.builder.sources.debian.versions import debian_versions
 from nodebake.builder.util.statefile import StateFile
 from nodebake.protocol import os_image
-from nodebake.protocol.archive import read_manifest
-from nodebake.protocol.manifest import parse
+from nodebake.protocol.artifacts.archive import read_manifest
+from nodebake.protocol.artifacts.manifest import parse
 from tests.conftest import REMEMBERED, copy_project
 from tests.support import charts, runbook, upstream
 from tests.support.cache import DOWNLOADS

@@ -38,9 +38,9 @@ from nodebake.builder.tasks import nodefiles
 from nodebake.builder.util.errors import BakeErrors
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from nodebake.protocol import image_catalog
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.payload import mount_point
+from nodebake.protocol.artifacts.payload import mount_point
+from nodebake.protocol.images import image_catalog
+from nodebake.protocol.updates.generation import Generation, Lineage
 from tests.conftest import Project, copy_project
 from tests.support import stores
 from tests.support.artifacts import content_of, layer_files, payload_of

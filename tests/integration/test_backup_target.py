@@ -22,9 +22,9 @@ from nodebake.agent.host.system import System
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.generation import Generation
-from nodebake.protocol.generation_record import GenerationRecord
-from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.updates.generation import Generation
+from nodebake.protocol.updates.generation_record import GenerationRecord
+from nodebake.protocol.updates.target import Build, ClusterTarget
 from tests.lab.outside import Host
 from tests.support import backup_programs, s3, s3_proxy
 

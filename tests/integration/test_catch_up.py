@@ -17,7 +17,7 @@ from nodebake.agent.content.client import ContentError
 from nodebake.agent.content.index import FINISHED, OFFERED, parse_entries
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
-from nodebake.agent.install import blobs, generation_store
+from nodebake.agent.install.store import blobs, generation_store
 from nodebake.agent.update.bundle import Bundle
 from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts import payload
@@ -26,9 +26,10 @@ from nodebake.builder.credentials import store, tokens
 from nodebake.builder.model.files import File
 from nodebake.builder.model.history import blob_id
 from nodebake.builder.render import overlays
-from nodebake.protocol import paths, update_round
-from nodebake.protocol.generation import Lineage
-from nodebake.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT
+from nodebake.protocol import paths
+from nodebake.protocol.updates import update_round
+from nodebake.protocol.updates.generation import Lineage
+from nodebake.protocol.updates.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT
 from tests.support import artifacts, samples
 from tests.support.content import client, serving
 from tests.support.generations import FIRST, FORK, NEWEST, REKEYED
@@ -138,7 +139,7 @@ def finish_update(site: Site) -> Bundle:
     bundle = upload(site.peer, System(site.peer.root), folder / "update.tar", OFFERED)
     call(
         site.peer,
-        "from nodebake.protocol import update_round;"
+        "from nodebake.protocol.updates import update_round;"
         f"import nodebake.agent.content.client as content, nodebake.agent.update.machine.catch_up as module;"
         f"context = content.client_context(paths.CONTENT_CERTIFICATE, paths.CONTENT_KEY);"
         f"module.local_client = lambda seconds: Client('{site.peer.node.address}', context, seconds);"
@@ -193,7 +194,7 @@ def test_a_control_plane_of_an_abandoned_cluster_catches_up_even_after_it_has_lo
         call(
             site.peer,
             "from nodebake.agent.restore.control_planes import *;"
-            "from nodebake.protocol.generation_record import GenerationRecord;"
+            "from nodebake.protocol.updates.generation_record import GenerationRecord;"
             "abandon_other_cluster(System(), Index('site', GenerationRecord(), {}, 0), Progress('backup'))",
         )
         with starting_api_server(old) as start:

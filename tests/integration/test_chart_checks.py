@@ -16,7 +16,7 @@ import yaml
 
 from nodebake.builder import addons
 from nodebake.builder.artifacts.node import any_images
-from nodebake.builder.checks import api_server, installation
+from nodebake.builder.checks.trial_install import api_server, installation
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.formats import helm
 from nodebake.builder.formats.kubeyaml import Manifest

@@ -23,31 +23,34 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.controller import definitions, inventory, inventory_configmap, object_record
+from nodebake.agent.controller import inventory, inventory_configmap
 from nodebake.agent.controller.charts import managed_releases
 from nodebake.agent.controller.charts.helm import Helm
 from nodebake.agent.controller.charts.records import HelmError, ReleaseRecords
 from nodebake.agent.controller.charts.releases import HelmRelease
-from nodebake.agent.controller.checkpoint import Checkpoint, Kind
 from nodebake.agent.controller.inventory_configmap import pack, unpack
+from nodebake.agent.controller.objects import definitions, object_record
+from nodebake.agent.controller.objects.checkpoint import Checkpoint, Kind
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, ApiError
 from nodebake.agent.kube.resources import CONFIG_MAPS
 from nodebake.agent.status.cluster_objects import Release, read_report
-from nodebake.agent.update.command import chart_plan, control, removal_plan
-from nodebake.agent.update.command.removal_plan import RemovalPlan
+from nodebake.agent.update.command import control
+from nodebake.agent.update.command.objects import chart_plan, removal_plan
+from nodebake.agent.update.command.objects.removal_plan import RemovalPlan
 from nodebake.agent.update.coordinator import commit, removals, scheduler, transitions
 from nodebake.builder.formats.chart_skeleton import ChartSkeleton
 from nodebake.builder.model.cluster import HelmChart, ManifestFile
 from nodebake.builder.model.resources import RBAC, resource, rule
-from nodebake.protocol import kubeyaml, paths
-from nodebake.protocol.approvals import LOSS
+from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError, UpdateError
-from nodebake.protocol.helm_records import POLICY, REVISION_LABEL
-from nodebake.protocol.rollout import CONFIG_MAP, Phase, Rollout, Trigger
-from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.kubernetes import kubeyaml
+from nodebake.protocol.kubernetes.helm_records import POLICY, REVISION_LABEL
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.approvals import LOSS
+from nodebake.protocol.updates.rollout import CONFIG_MAP, Phase, Rollout, Trigger
+from nodebake.protocol.updates.target import Build, ClusterTarget
 from tests.support import samples, upstream, widgets
 from tests.support.chart_installer import (
     ADMINISTRATOR,

@@ -12,9 +12,9 @@ from nodebake.agent.cli import cluster_diagnose, machine_rows
 from nodebake.agent.cli.machine_rows import MachineRow, ReportedHealth
 from nodebake.agent.content.client import ContentError
 from nodebake.agent.host.system import System
-from nodebake.agent.status import diagnose, send_diagnosis
+from nodebake.agent.status.diagnostics import diagnose, send_diagnosis
 from nodebake.protocol import paths
-from nodebake.protocol.rollout import MachineReport
+from nodebake.protocol.updates.rollout import MachineReport
 from tests.support import samples
 from tests.support.content import client, serving
 from tests.support.follower import Worker

@@ -17,18 +17,18 @@ from nodebake.agent.backup import downtime, namespace_restores
 from nodebake.agent.backup.hold_owner import Hold, Owner
 from nodebake.agent.backup_store import target_status
 from nodebake.agent.cli import copies, upload
-from nodebake.agent.controller import object_record
 from nodebake.agent.controller.charts import managed_releases, state
 from nodebake.agent.controller.inventory_configmap import pack
-from nodebake.agent.controller.object_record import AppliedObject, ObjectRecord
+from nodebake.agent.controller.objects import object_record
+from nodebake.agent.controller.objects.object_record import AppliedObject, ObjectRecord
 from nodebake.agent.etcd import backup_target, uploads
 from nodebake.agent.kube.client import MERGE, ApiError
-from nodebake.agent.status import applications, running
-from nodebake.agent.status.overview import Kind, Overview
-from nodebake.protocol import claims
+from nodebake.agent.status.cluster import applications, running
+from nodebake.agent.status.cluster.overview import Kind, Overview
+from nodebake.protocol.backups import claims
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.helm_records import REVISION_LABEL
+from nodebake.protocol.kubernetes.helm_records import REVISION_LABEL
 from tests.support import backup_programs, samples
 from tests.support.copy_site import Site, mounted
 from tests.support.layout import on_loopback

@@ -16,10 +16,10 @@ from nodebake.agent.host.system import System
 from nodebake.agent.install import generation_record
 from nodebake.agent.install.generation_record import ask_etcd, synchronize
 from nodebake.protocol import paths
-from nodebake.protocol.generation import Lineage
-from nodebake.protocol.generation_record import Finished, GenerationRecord
-from nodebake.protocol.rotation import Keys
-from nodebake.protocol.target import ClusterTarget
+from nodebake.protocol.updates.generation import Lineage
+from nodebake.protocol.updates.generation_record import Finished, GenerationRecord
+from nodebake.protocol.updates.rotation import Keys
+from nodebake.protocol.updates.target import ClusterTarget
 from tests.support import samples
 from tests.support.follower import VERSIONS
 from tests.support.generations import build, target_after

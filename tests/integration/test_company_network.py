@@ -13,8 +13,8 @@ import pytest
 
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources import charts, images
-from nodebake.builder.sources.download import fetch
-from nodebake.builder.sources.http_client import Unreachable
+from nodebake.builder.sources.http.download import fetch
+from nodebake.builder.sources.http.http_client import Unreachable
 from nodebake.builder.sources.retries import RetryPolicy
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file

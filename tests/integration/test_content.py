@@ -24,7 +24,8 @@ from nodebake.agent.content.replication import Replication
 from nodebake.agent.content.store import RequestError, Store
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
-from nodebake.agent.install import fetch, share_payloads
+from nodebake.agent.install import fetch
+from nodebake.agent.install.store import share_payloads
 from nodebake.agent.status import rejected_token
 from nodebake.agent.update.bundle import Bundle
 from nodebake.agent.update.command import stored_bundles
@@ -37,16 +38,17 @@ from nodebake.builder.credentials import store
 from nodebake.builder.credentials.profiles import CONTENT_CA, PKI, WORKERS
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.files import File
-from nodebake.protocol import paths, update_round
-from nodebake.protocol.ancestry import Head
+from nodebake.protocol import paths
+from nodebake.protocol.artifacts.payload import Payload
 from nodebake.protocol.errors import AgentError, InstallError
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.facts import REVOKED, Topic
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.generation_record import GenerationRecord
-from nodebake.protocol.payload import Payload
-from nodebake.protocol.rollout import MachineReport, Phase, Rollout
-from nodebake.protocol.rotation import Keys
+from nodebake.protocol.updates import update_round
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.facts import REVOKED, Topic
+from nodebake.protocol.updates.generation import Generation, Lineage
+from nodebake.protocol.updates.generation_record import GenerationRecord
+from nodebake.protocol.updates.rollout import MachineReport, Phase, Rollout
+from nodebake.protocol.updates.rotation import Keys
 from tests.lab.workload import write_image
 from tests.support import artifacts, samples
 from tests.support.content import client, machine_certificate, machine_client, serving

@@ -27,7 +27,7 @@ from nodebake.agent.content.server import ContentServer, tls_context
 from nodebake.agent.content.store import RequestError
 from nodebake.agent.host.connections import Limits
 from nodebake.builder.credentials.profiles import CONTENT_CA, PKI
-from nodebake.protocol.daemons import CONTENT_PORT
+from nodebake.protocol.machine.daemons import CONTENT_PORT
 from tests.support import samples
 from tests.support.content import certificate, client, serving
 from tests.support.layout import Layout, on_loopback

@@ -29,16 +29,9 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
 
-from nodebake.agent.controller import (
-    admission,
-    bootstrap_tokens,
-    csr_approver,
-    csr_rules,
-    inventory,
-    inventory_configmap,
-    node_labels,
-)
-from nodebake.agent.controller.csr_rules import Decision
+from nodebake.agent.controller import inventory, inventory_configmap
+from nodebake.agent.controller.nodes import admission, bootstrap_tokens, csr_approver, csr_rules, node_labels
+from nodebake.agent.controller.nodes.csr_rules import Decision
 from nodebake.agent.helpers import wait_for_api
 from nodebake.agent.kube import client_certificates, workqueue
 from nodebake.agent.kube.backoff import KeyedBackoff
@@ -47,11 +40,11 @@ from nodebake.agent.kube.informer import Informer
 from nodebake.agent.kube.resources import CONFIG_MAPS, NODES
 from nodebake.builder.credentials import store
 from nodebake.builder.model.cluster import Cluster, LocalVolume, ManifestFile
-from nodebake.protocol.ancestry import REPAIR
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.facts import REVOKED, Facts
-from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.ancestry import REPAIR
+from nodebake.protocol.updates.facts import REVOKED, Facts
+from nodebake.protocol.updates.generation import Generation, Lineage
 from tests.support import samples
 from tests.support.layout import on_loopback
 from tests.support.plane import (

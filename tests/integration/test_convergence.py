@@ -20,8 +20,10 @@ from nodebake.agent.content.index import FINISHED, PREVIOUS
 from nodebake.agent.host import generations, identity
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import CommandResult, System
-from nodebake.agent.install import accounts, blobs, generation_store, main
+from nodebake.agent.install import main
 from nodebake.agent.install.artifact import Reason
+from nodebake.agent.install.logins import accounts
+from nodebake.agent.install.store import blobs, generation_store
 from nodebake.agent.update.bundle import Bundle
 from nodebake.agent.update.command import stored_bundles
 from nodebake.agent.update.machine import activation, catch_up, new_machine, offers
@@ -34,11 +36,11 @@ from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Cluster, Node, User
 from nodebake.builder.render import overlays
 from nodebake.protocol import paths
-from nodebake.protocol.ancestry import Head
-from nodebake.protocol.facts import LOGINS, login_ids
-from nodebake.protocol.generation_record import Finished, GenerationRecord
-from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
-from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.facts import LOGINS, login_ids
+from nodebake.protocol.updates.generation_record import Finished, GenerationRecord
+from nodebake.protocol.updates.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.updates.target import Build, ClusterTarget
 from tests.support import artifacts, samples
 from tests.support.content import certificate, client, machine_client, serving
 from tests.support.generations import FIRST, NEWEST, REKEYED, child
@@ -214,7 +216,7 @@ def server(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Serve
         "install.main.System": lambda: server.system,
         "install.main.share_payloads": Mock(),
         "install.main._prepare_system": server.apply_accounts,
-        "install.accounts.apply": server.apply_accounts,
+        "install.logins.accounts.apply": server.apply_accounts,
         "install.generation_record.ask_etcd": Mock(side_effect=ConnectionRefusedError),
         "install.entry.run": lambda command, **_: CommandResult("", cli.main(command[1:])),
         "install.transient_unit.run_in_unit": lambda system, command, title, **_: cli.main(command[1:]),

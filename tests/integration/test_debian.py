@@ -26,8 +26,8 @@ from nodebake.builder.site.context import Build, SharedWork
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian import apt, mirrors, packages, versions
 from nodebake.builder.sources.debian.packages import Request
-from nodebake.builder.sources.download import WrongBytes
-from nodebake.builder.sources.http_client import NotServed
+from nodebake.builder.sources.http.download import WrongBytes
+from nodebake.builder.sources.http.http_client import NotServed
 from nodebake.builder.tasks import debian_versions
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.hashing import hash_file

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.protocol import paths, restarts
+from nodebake.protocol import paths
+from nodebake.protocol.machine import restarts
 from tests.conftest import copy_project
 from tests.support.build_host import FILE
 from tests.support.charts import job, package, publish_helm, publish_image

@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from nodebake.builder.sources.records import read_fetched
-from nodebake.protocol import disk_layout, os_image
-from nodebake.protocol.media import CLOUD_INIT_DOCUMENTS
+from nodebake.protocol import os_image
+from nodebake.protocol.artifacts import disk_layout
+from nodebake.protocol.artifacts.media import CLOUD_INIT_DOCUMENTS
 from tests.conftest import copy_project
 from tests.support.cluster_files import SMALL, merged
 from tests.support.doit_runs import BuildHost, add_cluster, edited, sha256, tasks_in

@@ -17,7 +17,7 @@ import pytest
 from nodebake.agent.kube import client_certificates
 from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.checks import closure
-from nodebake.builder.checks.api_server import PROGRAMS, ApiServer
+from nodebake.builder.checks.trial_install.api_server import PROGRAMS, ApiServer
 from nodebake.builder.lab.namespaces import Namespaces
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.resources import resource
@@ -190,7 +190,7 @@ def agents_finding(site: Site, gateway: str) -> str:
     machine = site.nodes["m1"]
     config = network.configuration(machine.cluster, machine.node)
     config["ethernets"]["eno1"]["routes"][-1]["via"] = gateway
-    imports = "from pathlib import Path; from nodebake.agent.install.ipv6 import System, problem"
+    imports = "from pathlib import Path; from nodebake.agent.install.networking.ipv6 import System, problem"
     program = python(f"{imports}; print(problem(System(Path.cwd()), {config}))")
     return site.run("m1", f"cd {machine.root}; ln -sfn /proc proc; {program}").strip()
 

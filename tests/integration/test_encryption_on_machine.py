@@ -14,7 +14,7 @@ from nodebake.agent.update.coordinator import key_rotation
 from nodebake.builder.credentials import rotation, store
 from nodebake.builder.credentials.profiles import ETCD_PKI, PKI
 from nodebake.builder.render import objects
-from nodebake.protocol.rotation import ENCRYPTION
+from nodebake.protocol.updates.rotation import ENCRYPTION
 from tests.support import samples
 from tests.support.layout import Layout, on_loopback
 

@@ -22,7 +22,7 @@ from nodebake.agent.etcd.member.state import (
     Quorum,
     parse_state,
 )
-from nodebake.protocol.daemons import ETCD_STATE_PORT
+from nodebake.protocol.machine.daemons import ETCD_STATE_PORT
 from tests.support import samples
 from tests.support.layout import Layout, on_loopback
 from tests.support.members import credentials

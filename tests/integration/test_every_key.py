@@ -17,7 +17,7 @@ from nodebake.builder.model.history import History
 from nodebake.builder.site import facts
 from nodebake.builder.site.last_build import LastBuild
 from nodebake.builder.util.errors import BakeErrors
-from nodebake.protocol.ancestry import Head
+from nodebake.protocol.updates.ancestry import Head
 from tests.support import charts, company_ca, samples
 from tests.support.build_host import NOW, Host
 from tests.support.certificates import private_ca
@@ -228,7 +228,7 @@ EXEMPT = {
         "needs the other IPv6 keys: see tests/unit/builder/clusterfile/test_ipv6_rules.py",
     ),
     "registries.machinesPull": "only decides which images are included: see test_chart_checks.py",
-    "extraObjects.ignoreImages": "only concerns a check: see tests/unit/builder/checks/test_named_images.py",
+    "extraObjects.ignoreImages": "only concerns a check: see tests/unit/builder/checks/objects/test_named_images.py",
     "helmCharts.skipCrds": "needs Helm: see tests/integration/test_definition_owners.py",
     "helmCharts.ignoreImages": "needs Helm: see tests/integration/test_chart_checks.py",
     "media.installBy": "only concerns new keys",

@@ -7,16 +7,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.controller import object_record
+from nodebake.agent.controller.apply.recorded_apply import RecordedApply
 from nodebake.agent.controller.inventory import DesiredState, read_artifact
-from nodebake.agent.controller.recorded_apply import RecordedApply
+from nodebake.agent.controller.objects import object_record
 from nodebake.agent.host.system import System
 from nodebake.agent.kube import masters
 from nodebake.agent.kube.client import MERGE, try_call
 from nodebake.agent.update.command import node_plan
 from nodebake.agent.update.coordinator import evicted_pods
-from nodebake.protocol.rollout import Assignment, MachineReport, Phase, RolloutState
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.rollout import Assignment, MachineReport, Phase, RolloutState
 from tests.support.draining_cluster import PODS, READY, STARTED, WORKERS, Cluster, cluster, stand
 from tests.support.plane import UNDO_RECORDS, Stand, eventually
 from tests.support.removals import INSTALLATION

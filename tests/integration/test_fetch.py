@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from nodebake.agent.host.system import System
-from nodebake.agent.install import blobs
 from nodebake.agent.install.fetch import FetchExitCode, servers_of_media
+from nodebake.agent.install.store import blobs
+from nodebake.protocol.artifacts.manifest import Part
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.manifest import Part
 from tests.support import servers
 from tests.support.servers import Server, body, status
 

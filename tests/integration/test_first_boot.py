@@ -19,10 +19,11 @@ from nodebake.builder.credentials import store
 from nodebake.builder.formats import archive
 from nodebake.builder.model.cluster import User
 from nodebake.builder.render import overlays
-from nodebake.protocol import manifest, os_image, paths
+from nodebake.protocol import os_image, paths
+from nodebake.protocol.artifacts import manifest
+from nodebake.protocol.artifacts.manifest import ManifestKind, fingerprint_of
+from nodebake.protocol.artifacts.payload import mount_point
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.manifest import ManifestKind, fingerprint_of
-from nodebake.protocol.payload import mount_point
 from tests.support import artifacts, samples
 
 PROGRAM = overlays.OVERLAYS / "common" / FIRST_BOOT

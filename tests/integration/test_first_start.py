@@ -14,8 +14,9 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.cli import start_over as command
-from nodebake.agent.controller import first_start, inventory, inventory_configmap
-from nodebake.agent.controller.applier import CONTROLLER_USER
+from nodebake.agent.controller import inventory, inventory_configmap
+from nodebake.agent.controller.apply import first_start
+from nodebake.agent.controller.apply.applier import CONTROLLER_USER
 from nodebake.agent.etcd import backups, uploads
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.identity import identity

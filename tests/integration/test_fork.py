@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.agent.controller.bootstrap_tokens import SECRETS
+from nodebake.agent.controller.nodes.bootstrap_tokens import SECRETS
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.kube.client import Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity
@@ -23,9 +23,10 @@ from nodebake.builder.credentials import store
 from nodebake.builder.credentials.profiles import admin_owner
 from nodebake.builder.model.files import File
 from nodebake.builder.render import overlays
-from nodebake.protocol import facts, paths
-from nodebake.protocol.ancestry import Head
-from nodebake.protocol.facts import REVOKED, Topic
+from nodebake.protocol import paths
+from nodebake.protocol.updates import facts
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.facts import REVOKED, Topic
 from tests.support import artifacts, samples
 from tests.support.content import serving
 from tests.support.generations import ADOPTION, FIRST, FORK, NEWEST
@@ -41,7 +42,7 @@ from unittest.mock import MagicMock
 from nodebake.agent.host import generations
 from nodebake.agent.host.system import System
 from nodebake.agent.install import generation_record
-from nodebake.agent.install import ancestry_check
+from nodebake.agent.install.checks import ancestry_check
 from nodebake.agent.update.machine import behind
 from nodebake.agent.update.command import commit, main as command, review
 sys.excepthook = lambda kind, error, traceback: print(kind.__name__, error)

@@ -18,9 +18,9 @@ from nodebake.builder.credentials import encryption, store
 from nodebake.builder.site import history, receipts
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol import ancestry
-from nodebake.protocol.ancestry import Head
-from nodebake.protocol.facts import Topic
+from nodebake.protocol.updates import ancestry
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.facts import Topic
 from tests.support import runbook
 from tests.support.build_host import FILE, NOW, Host, lock_openssl
 from tests.support.receipts import send

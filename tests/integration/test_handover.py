@@ -23,7 +23,7 @@ from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from nodebake.protocol import manifest
+from nodebake.protocol.artifacts import manifest
 from tests.conftest import copy_project
 from tests.support import artifacts, doit_runs, manifests, runbook, samples
 from tests.support.cluster_files import SMALL

@@ -33,17 +33,18 @@ from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.cache import Cache
 from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.debian.apt import Deb
-from nodebake.builder.sources.download import NETWORK_CHUNK, WrongBytes, fetch
-from nodebake.builder.sources.http_client import NotServed, Unreachable
+from nodebake.builder.sources.http.download import NETWORK_CHUNK, WrongBytes, fetch
+from nodebake.builder.sources.http.http_client import NotServed, Unreachable
 from nodebake.builder.sources.oci.pull import pull_artifact, pull_image
 from nodebake.builder.sources.retries import RetryPolicy
 from nodebake.builder.sources.unpack import unpack
 from nodebake.builder.util.errors import BakeError, reported_for
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from nodebake.protocol import image_files, untrusted
-from nodebake.protocol.manifest import Manifest, ManifestKind
-from nodebake.protocol.media import check_archive
+from nodebake.protocol import untrusted
+from nodebake.protocol.artifacts.manifest import Manifest, ManifestKind
+from nodebake.protocol.artifacts.media import check_archive
+from nodebake.protocol.images import image_files
 from tests.support import manifests, samples
 from tests.support.image_archives import docker, oci, tar_of
 from tests.support.servers import Request, Server, serving, status

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.checks import api_server
+from nodebake.builder.checks.trial_install import api_server
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.formats.helm import ChartInputs
 from tests.conftest import copy_project

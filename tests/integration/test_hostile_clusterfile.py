@@ -33,7 +33,7 @@ from nodebake.builder.model.files import File
 from nodebake.builder.render import overlays
 from nodebake.builder.sources import components
 from nodebake.builder.util.errors import BakeError, BakeErrors, Location
-from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.updates.generation import Generation, Lineage
 from tests.support import artifacts, reading, samples
 from tests.support.artifacts import ADDON_IMAGES
 from tests.support.certificates import private_ca

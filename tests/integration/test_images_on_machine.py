@@ -31,10 +31,11 @@ from nodebake.builder.sources import folder_images
 from nodebake.builder.sources.cache import Cache
 from nodebake.builder.sources.images import _operators_reference
 from nodebake.builder.sources.oci import assemble
-from nodebake.protocol import image_catalog, paths
+from nodebake.protocol import paths
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.image_archive import read_archive
-from nodebake.protocol.image_names import NAME, REF_NAME, containerd_name
+from nodebake.protocol.images import image_catalog
+from nodebake.protocol.images.image_archive import read_archive
+from nodebake.protocol.images.image_names import NAME, REF_NAME, containerd_name
 from tests.support import content as service
 from tests.support import samples
 from tests.support.artifacts import Parts

@@ -21,9 +21,9 @@ from nodebake.builder.util.errors import BakeError
 from nodebake.installer import encryption, passphrase
 from nodebake.installer.console import Console
 from nodebake.installer.seed import Seed
+from nodebake.protocol.artifacts.manifest import Manifest, ManifestKind
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.manifest import Manifest, ManifestKind
-from nodebake.protocol.rotation import KINDS
+from nodebake.protocol.updates.rotation import KINDS
 from tests.support import artifacts, cluster_files, samples
 from tests.support.build_host import FILE, NOW, Host
 from tests.support.cluster_files import merged

@@ -22,8 +22,8 @@ from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.update.machine.report_clients import ReportClients
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import CONTENT_PORT
-from nodebake.protocol.rollout import MachineReport
+from nodebake.protocol.machine.daemons import CONTENT_PORT
+from nodebake.protocol.updates.rollout import MachineReport
 from tests.support import samples
 from tests.support.content import certificate, client, serving
 from tests.support.layout import Layout, on_loopback

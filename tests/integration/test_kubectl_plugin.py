@@ -22,7 +22,7 @@ from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import CONFIG_MAPS, NODES
 from nodebake.builder.credentials.kubeconfig import Credential, kubeconfig
 from nodebake.builder.model.resources import resource
-from nodebake.protocol.rollout import CONFIG_MAP, Assignment, Rollout, RolloutState
+from nodebake.protocol.updates.rollout import CONFIG_MAP, Assignment, Rollout, RolloutState
 from tests.support import samples
 from tests.support.layout import on_loopback
 from tests.support.plane import Stand, begun, eventually, is_ready

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.agent.controller import quotas
+from nodebake.agent.controller.nodes import quotas
 from nodebake.agent.kube.client import MERGE, ApiError
 from nodebake.agent.kube.resources import CONFIG_MAPS
 from nodebake.builder.checks import dry_runs
@@ -21,8 +21,8 @@ from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import load_components
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from nodebake.protocol.rollout import PROBE_LABEL
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.rollout import PROBE_LABEL
 from tests.lab.kubernetes_versions import NEWEST
 from tests.support import samples
 from tests.support.cache import TEST_CACHE

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from nodebake.builder.checks import helm
+from nodebake.builder.checks.trial_install import helm
 from nodebake.builder.util.errors import BakeError
 from tests.support.build_host import FILE
 from tests.support.chart_site import Site

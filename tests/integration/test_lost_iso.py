@@ -30,8 +30,8 @@ from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import BackupTarget, Cluster, Node, Registry
 from nodebake.builder.model.files import File
 from nodebake.protocol import paths
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.rotation import KINDS
+from nodebake.protocol.updates.generation import Generation, Lineage
+from nodebake.protocol.updates.rotation import KINDS
 from tests.support import artifacts, runbook, samples
 from tests.support.certificates import Pair, Refused, embedded, handshake
 

@@ -23,7 +23,9 @@ import pytest
 
 from nodebake.agent.cli import main as cli
 from nodebake.agent.host.system import CommandResult, System
-from nodebake.agent.install import identity_check, layers, main
+from nodebake.agent.install import main
+from nodebake.agent.install.checks import identity_check
+from nodebake.agent.install.store import layers
 from nodebake.builder.artifacts import seed
 from nodebake.builder.artifacts.payload import BuiltPayload
 from nodebake.builder.credentials import store
@@ -31,9 +33,10 @@ from nodebake.builder.formats import archive, targz
 from nodebake.builder.lab import host
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.model.files import File
-from nodebake.protocol import manifest, paths
-from nodebake.protocol.archive import read_manifest
-from nodebake.protocol.payload import NODE_FILES
+from nodebake.protocol import paths
+from nodebake.protocol.artifacts import manifest
+from nodebake.protocol.artifacts.archive import read_manifest
+from nodebake.protocol.artifacts.payload import NODE_FILES
 from tests.lab import rootfs
 from tests.support import artifacts, samples, servers
 from tests.support.needs import unavailable
@@ -470,7 +473,7 @@ def test_a_full_disk_leaves_no_incomplete_payload(
     """The disk fills up after the agent has looked at it."""
     started(machine.first_boot())
     (machine.path(paths.BLOBS) / payload.blobs[3].part.digest).unlink()
-    monkeypatch.setattr("nodebake.protocol.archive.read_part", Mock(side_effect=OSError(28, "No space left")))
+    monkeypatch.setattr("nodebake.protocol.artifacts.archive.read_part", Mock(side_effect=OSError(28, "No space left")))
     assert machine.first_boot().returncode == 73
     assert machine.blobs.items() < blobs_of(payload).items()
 

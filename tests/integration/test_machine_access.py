@@ -17,13 +17,14 @@ from nodebake.agent.install import fetch
 from nodebake.builder.artifacts.node import content_users
 from nodebake.builder.credentials import machine_certificates, store
 from nodebake.builder.formats.archive import Blob
-from nodebake.protocol import image_catalog, paths
-from nodebake.protocol.daemons import CONTENT_PORT
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.image_catalog import BakedBlob, Catalog
-from nodebake.protocol.payload import Payload
-from nodebake.protocol.rotation import CA, SERVICE_ACCOUNT, Keys
-from nodebake.protocol.update_round import MachineEntry, UpdateRound
+from nodebake.protocol import paths
+from nodebake.protocol.artifacts.payload import Payload
+from nodebake.protocol.images import image_catalog
+from nodebake.protocol.images.image_catalog import BakedBlob, Catalog
+from nodebake.protocol.machine.daemons import CONTENT_PORT
+from nodebake.protocol.updates.generation import Generation, Lineage
+from nodebake.protocol.updates.rotation import CA, SERVICE_ACCOUNT, Keys
+from nodebake.protocol.updates.update_round import MachineEntry, UpdateRound
 from tests.support import samples
 from tests.support.content import client, machine_certificate, machine_client, serving
 from tests.support.layout import Layout, on_loopback

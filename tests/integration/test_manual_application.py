@@ -8,13 +8,14 @@ from textwrap import dedent
 import pytest
 import yaml
 
-from nodebake.builder.checks import api_server, charts, named_images
-from nodebake.builder.checks.notes import Notes
+from nodebake.builder.checks.objects import named_images
+from nodebake.builder.checks.trial_install import api_server, charts
+from nodebake.builder.checks.trial_install.notes import Notes
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.formats import helm
 from nodebake.builder.render import operator_objects
 from nodebake.builder.site import secret_files
-from nodebake.protocol.image_names import containerd_name
+from nodebake.protocol.images.image_names import containerd_name
 from tests.support import runbook, upstream
 from tests.support.build_host import FILE, NOW, Host
 

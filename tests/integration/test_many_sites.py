@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.checks.helm import Release
-from nodebake.builder.checks.notes import Notes
+from nodebake.builder.checks.trial_install.helm import Release
+from nodebake.builder.checks.trial_install.notes import Notes
 from nodebake.builder.site.context import SharedWork
 from nodebake.builder.tasks.steps.charts import examine, obtain_materials
 from nodebake.builder.util.errors import BakeErrors

@@ -12,20 +12,21 @@ import pytest
 from nodebake.agent.backup import choice
 from nodebake.agent.backup.hold_owner import Owner
 from nodebake.agent.backup.object_collector import Collector
-from nodebake.agent.controller import inventory, inventory_configmap, object_record
+from nodebake.agent.controller import inventory, inventory_configmap
 from nodebake.agent.controller.charts import managed_releases, saved_releases, state
 from nodebake.agent.controller.charts.records import ReleaseRecords, stamp_of
 from nodebake.agent.controller.charts.state import Missing, State
-from nodebake.agent.controller.checkpoint import Checkpoint
+from nodebake.agent.controller.objects import object_record
+from nodebake.agent.controller.objects.checkpoint import Checkpoint
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE
-from nodebake.agent.update.command import missing_plan, saved_data
-from nodebake.agent.update.command.missing_plan import MissingPlan
+from nodebake.agent.update.command.objects import missing_plan, saved_data
+from nodebake.agent.update.command.objects.missing_plan import MissingPlan
 from nodebake.builder.model.cluster import HelmChart, ManifestFile
 from nodebake.builder.model.resources import resource
 from nodebake.protocol.errors import AgentError, UpdateError
-from nodebake.protocol.rollout import Trigger
-from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.updates.rollout import Trigger
+from nodebake.protocol.updates.target import Build, ClusterTarget
 from tests.support import samples
 from tests.support.chart_installer import (
     ADMINISTRATOR,

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.agent.controller import csr_rules
+from nodebake.agent.controller.nodes import csr_rules
 from nodebake.agent.kube.client import MERGE
 from nodebake.agent.kube.client_certificates import Authority, issue
 from nodebake.agent.kube.resources import NODES

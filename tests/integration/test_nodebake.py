@@ -33,21 +33,22 @@ import pytest
 from nodebake.agent.cli import apply
 from nodebake.agent.cli import main as program
 from nodebake.agent.cli import status as status_commands
-from nodebake.agent.controller.apply_report import ApplyReport
+from nodebake.agent.controller.apply.apply_report import ApplyReport
 from nodebake.agent.host import systemd
 from nodebake.agent.host.identity import identity
 from nodebake.agent.host.log import AGENT_LOGGER
 from nodebake.agent.host.system import System, kill, run
 from nodebake.agent.kube import api_servers
-from nodebake.agent.status import collect, diagnose, endpoints, health
+from nodebake.agent.status import collect, endpoints, health
 from nodebake.agent.status import terminal as report
+from nodebake.agent.status.diagnostics import diagnose
+from nodebake.agent.status.diagnostics.redact import REDACTED, Redactor
 from nodebake.agent.status.first_boot import read_progress
-from nodebake.agent.status.redact import REDACTED, Redactor
 from nodebake.builder.credentials import certificates, store
 from nodebake.builder.model.cluster import Cluster, Node, Registry
 from nodebake.builder.render import overlays
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import DAEMONS, Daemon
+from nodebake.protocol.machine.daemons import DAEMONS, Daemon
 from nodebake.protocol.versions import NODEBAKE_VERSION
 from tests.support import artifacts, samples
 from tests.support.layout import Layout, on_loopback

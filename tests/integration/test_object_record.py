@@ -16,20 +16,20 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.controller import object_record
+from nodebake.agent.controller.apply.recorded_apply import RecordedApply
 from nodebake.agent.controller.inventory import read_artifact
-from nodebake.agent.controller.object_record import AppliedObject, ObjectRecord
-from nodebake.agent.controller.recorded_apply import RecordedApply
+from nodebake.agent.controller.objects import object_record
+from nodebake.agent.controller.objects.object_record import AppliedObject, ObjectRecord
 from nodebake.agent.etcd.client import API_SERVER, Credentials, Etcd
 from nodebake.agent.etcd.member import removal
 from nodebake.agent.host.system import System
 from nodebake.agent.kube import client_certificates
 from nodebake.agent.kube.client import MERGE, ApiError
 from nodebake.agent.kube.resources import CONFIG_MAPS
-from nodebake.agent.status import deleted_objects
+from nodebake.agent.status.cluster import deleted_objects
 from nodebake.agent.update.bundle import Bundle
-from nodebake.agent.update.command import removal_plan
-from nodebake.agent.update.command.removal_plan import RemovalPlan
+from nodebake.agent.update.command.objects import removal_plan
+from nodebake.agent.update.command.objects.removal_plan import RemovalPlan
 from nodebake.agent.update.coordinator import commit, scheduler
 from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts.payload import NOT_BUILT
@@ -41,13 +41,13 @@ from nodebake.builder.render import operator_objects
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.protocol import paths
 from nodebake.protocol.administrators import ADMIN_BINDING
-from nodebake.protocol.approvals import RESTORE_STEP
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.rollout import CONFIG_MAP, Rollout, Trigger
-from nodebake.protocol.rotation import Keys
-from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.approvals import RESTORE_STEP
+from nodebake.protocol.updates.generation import Generation, Lineage
+from nodebake.protocol.updates.rollout import CONFIG_MAP, Rollout, Trigger
+from nodebake.protocol.updates.rotation import Keys
+from nodebake.protocol.updates.target import Build, ClusterTarget
 from tests.support import samples
 from tests.support.layout import IMAGES, on_loopback
 from tests.support.plane import OBJECT_RECORD, Stand, begun, eventually, is_ready

@@ -16,7 +16,7 @@ from nodebake.agent.content import images as added
 from nodebake.agent.content.client import ContentError
 from nodebake.agent.host.files import write_atomic
 from nodebake.builder.artifacts import sbom
-from nodebake.builder.checks import named_images
+from nodebake.builder.checks.objects import named_images
 from nodebake.builder.commands import export
 from nodebake.builder.model.files import Image
 from nodebake.builder.report import components
@@ -27,9 +27,9 @@ from nodebake.builder.sources.oci.pull import registry_of, resolve_tag
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from nodebake.protocol import paths
-from nodebake.protocol.ancestry import Head
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.generation_record import GenerationRecord
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.generation import Generation, Lineage
+from nodebake.protocol.updates.generation_record import GenerationRecord
 from tests.lab.workload import write_image
 from tests.support import samples, upstream
 from tests.support.build_host import FILE, Host

@@ -12,8 +12,8 @@ from nodebake.agent.kube.client import MERGE, Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import NODES
 from nodebake.builder.model.resources import RBAC, rule
-from nodebake.protocol.rollout import PROBE_LABEL
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.rollout import PROBE_LABEL
 from tests.support import samples
 from tests.support.layout import on_loopback
 from tests.support.plane import Stand, begun, eventually, is_ready

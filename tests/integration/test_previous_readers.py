@@ -17,8 +17,8 @@ from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.model.cluster import HelmChart
 from nodebake.builder.model.machine import DataDisk, MachineSettings
 from nodebake.builder.util.errors import Location
-from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.typed_json import Reader
+from nodebake.protocol.updates.generation import Generation, Lineage
 from tests.conftest import ROOT
 from tests.lab.previous_release import PREVIOUS
 from tests.support import artifacts, samples

@@ -11,9 +11,9 @@ import pytest
 
 from nodebake.builder.credentials import encryption
 from nodebake.builder.site import history, site_version
-from nodebake.protocol import ancestry, facts
-from nodebake.protocol.facts import Topic
-from nodebake.protocol.rotation import KINDS
+from nodebake.protocol.updates import ancestry, facts
+from nodebake.protocol.updates.facts import Topic
+from nodebake.protocol.updates.rotation import KINDS
 from tests.lab.previous_release import PREVIOUS
 from tests.support.build_host import FILE, Host
 

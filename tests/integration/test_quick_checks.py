@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.checks.helm import Release
-from nodebake.builder.checks.notes import Notes
+from nodebake.builder.checks.trial_install.helm import Release
+from nodebake.builder.checks.trial_install.notes import Notes
 from nodebake.builder.formats.helm import ChartInputs
 from nodebake.builder.site import history, last_build
 from nodebake.builder.tasks.prepare import prepare_build

@@ -18,11 +18,11 @@ from nodebake import kubectl_plugin
 from nodebake.agent.cli import publish_status
 from nodebake.agent.cli.cluster_status import ClusterStatus
 from nodebake.agent.cli.machine_rows import MachineRow, ReportedHealth
-from nodebake.agent.controller.csr_approver import CSRS
+from nodebake.agent.controller.nodes.csr_approver import CSRS
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import CONFIG_MAPS
-from nodebake.agent.status import published, readers
-from nodebake.agent.status.overview import Application, Kind, Overview, Problem
+from nodebake.agent.status.cluster import published, readers
+from nodebake.agent.status.cluster.overview import Application, Kind, Overview, Problem
 from nodebake.builder.credentials.kubeconfig import Credential, kubeconfig
 from tests.support import samples
 from tests.support.layout import on_loopback

@@ -14,8 +14,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.controller import object_record
 from nodebake.agent.controller.charts import managed_releases, releases
+from nodebake.agent.controller.objects import object_record
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, STRATEGIC_MERGE, ApiError
 from nodebake.agent.kube.resources import NODES
@@ -25,11 +25,11 @@ from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
 from nodebake.agent.update.coordinator.scheduler import HelmProgress
 from nodebake.builder.model.cluster import HelmChart, ManifestFile
 from nodebake.builder.util.errors import Location
-from nodebake.protocol.generation import Generation
-from nodebake.protocol.rollout import Rollout
-from nodebake.protocol.rotation import Keys
-from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.generation import Generation
+from nodebake.protocol.updates.rollout import Rollout
+from nodebake.protocol.updates.rotation import Keys
+from nodebake.protocol.updates.target import Build, ClusterTarget
 from tests.support import charts, samples, upstream
 from tests.support.layout import on_loopback
 from tests.support.plane import Stand, begun, eventually, is_ready

@@ -9,19 +9,19 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.controller import revocations
-from nodebake.agent.controller.applier import ControllerConfig
+from nodebake.agent.controller.apply import revocations
+from nodebake.agent.controller.config import ControllerConfig
 from nodebake.agent.controller.inventory import read_artifact
 from nodebake.agent.controller.main import Controller
-from nodebake.agent.controller.node_labels import cache_node
+from nodebake.agent.controller.nodes.node_labels import cache_node
 from nodebake.agent.host.system import System
 from nodebake.agent.kube import masters
 from nodebake.agent.kube.client import MERGE
 from nodebake.agent.kube.resources import NODES, VOLUMES
 from nodebake.agent.update.command import node_plan
 from nodebake.builder.render import overlays
-from nodebake.protocol.facts import REVOKED
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.facts import REVOKED
 from tests.support import samples
 from tests.support.layout import on_loopback
 from tests.support.plane import Stand, begun, is_ready

@@ -26,11 +26,13 @@ from nodebake.builder.artifacts.update import Update
 from nodebake.builder.credentials import rotation, store
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.files import File
-from nodebake.protocol import archive, paths, update_round
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.payload import Payload
-from nodebake.protocol.rotation import BACKUP, KINDS, WORKER_FILES
-from nodebake.protocol.update_round import MachineEntry
+from nodebake.protocol import paths
+from nodebake.protocol.artifacts import archive
+from nodebake.protocol.artifacts.payload import Payload
+from nodebake.protocol.updates import update_round
+from nodebake.protocol.updates.generation import Generation, Lineage
+from nodebake.protocol.updates.rotation import BACKUP, KINDS, WORKER_FILES
+from nodebake.protocol.updates.update_round import MachineEntry
 from tests.support import artifacts, samples
 from tests.support.follower import MANIFEST
 

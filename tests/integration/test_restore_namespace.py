@@ -20,9 +20,10 @@ from nodebake.agent.backup_store import session
 from nodebake.agent.backup_store.index import Contents
 from nodebake.agent.cli import parser, restore_namespace
 from nodebake.agent.cli import restore as command
-from nodebake.agent.controller import inventory_configmap, object_record
+from nodebake.agent.controller import inventory_configmap
 from nodebake.agent.controller.charts import managed_releases, state
 from nodebake.agent.controller.charts.records import ReleaseRecords, stamp_of
+from nodebake.agent.controller.objects import object_record
 from nodebake.agent.etcd import backup_target, backups, uploads
 from nodebake.agent.kube import masters
 from nodebake.agent.kube.client import MERGE, try_call
@@ -32,8 +33,8 @@ from nodebake.builder.model.cluster import HelmChart, ManifestFile
 from nodebake.builder.model.resources import RBAC, resource
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError, UsageError
-from nodebake.protocol.rollout import CONFIG_MAP
-from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.updates.rollout import CONFIG_MAP
+from nodebake.protocol.updates.target import Build, ClusterTarget
 from tests.support import application_site, volume_nodes, widgets
 from tests.support.application_site import BLANK, BROKEN, ON_NODE, Site, Start
 from tests.support.chart_installer import (

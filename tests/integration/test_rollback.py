@@ -14,30 +14,33 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.controller import inventory_configmap, object_record, object_rollback
+from nodebake.agent.controller import inventory_configmap, object_rollback
 from nodebake.agent.controller.charts import managed_releases
 from nodebake.agent.controller.charts.helm import Helm
 from nodebake.agent.controller.charts.stored_release import named_objects
-from nodebake.agent.controller.checkpoint import LABEL, Checkpoint, Kind
 from nodebake.agent.controller.deployment import Plan
-from nodebake.agent.controller.server_side_apply import ServerSideApply
+from nodebake.agent.controller.objects import object_record
+from nodebake.agent.controller.objects.checkpoint import LABEL, Checkpoint, Kind
+from nodebake.agent.controller.objects.server_side_apply import ServerSideApply
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, ApiError
 from nodebake.agent.kube.resources import CONFIG_MAPS
-from nodebake.agent.update.command import earlier_data, node_files, removal_plan
-from nodebake.agent.update.command.removal_plan import RemovalPlan
+from nodebake.agent.update.command import node_files
+from nodebake.agent.update.command.claims import earlier_data
+from nodebake.agent.update.command.objects import removal_plan
+from nodebake.agent.update.command.objects.removal_plan import RemovalPlan
 from nodebake.agent.update.coordinator import commit, removals, transitions
 from nodebake.builder.artifacts.node import any_images
 from nodebake.builder.model.cluster import HelmChart, ManifestFile
 from nodebake.builder.model.resources import RBAC, resource, rule
-from nodebake.protocol import kubeyaml
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.generation import Generation
-from nodebake.protocol.helm_records import REVISION_LABEL
-from nodebake.protocol.rollout import CONFIG_MAP
-from nodebake.protocol.rotation import CA, Keys
-from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.kubernetes import kubeyaml
+from nodebake.protocol.kubernetes.helm_records import REVISION_LABEL
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.generation import Generation
+from nodebake.protocol.updates.rollout import CONFIG_MAP
+from nodebake.protocol.updates.rotation import CA, Keys
+from nodebake.protocol.updates.target import Build, ClusterTarget
 from tests.support import chart_installer as charts
 from tests.support import samples, upstream
 from tests.support.charts import job, package

@@ -21,8 +21,9 @@ from nodebake.builder.model.cluster import BackupTarget, Cluster, Endpoint, Regi
 from nodebake.builder.model.settings import Settings
 from nodebake.builder.render import overlays
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol import paths, restarts
+from nodebake.protocol import paths
 from nodebake.protocol.errors import InstallError
+from nodebake.protocol.machine import restarts
 from tests.support import artifacts, samples
 from tests.support.layout import IMAGES
 

@@ -23,16 +23,9 @@ from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import NODES
 from nodebake.agent.update.coordinator import commit, drain, key_rotation, listing, transitions
 from nodebake.agent.update.machine import probe
-from nodebake.protocol.generation import Generation
-from nodebake.protocol.rollout import (
-    PROBE,
-    PROBE_LABEL,
-    Assignment,
-    MachineReport,
-    Phase,
-    RolloutState,
-)
-from nodebake.protocol.rotation import SERVICE_ACCOUNT, Keys, RotationStep
+from nodebake.protocol.updates.generation import Generation
+from nodebake.protocol.updates.rollout import PROBE, PROBE_LABEL, Assignment, MachineReport, Phase, RolloutState
+from nodebake.protocol.updates.rotation import SERVICE_ACCOUNT, Keys, RotationStep
 from tests.support.draining_cluster import PODS, READY, STARTED, WORKERS, Cluster, cluster, stand
 from tests.support.plane import Stand
 from tests.support.removals import INSTALLATION

@@ -25,10 +25,11 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.tasks.steps.admin import AdminFiles
 from nodebake.builder.util.progress import Lines
-from nodebake.protocol import facts, paths
+from nodebake.protocol import paths
 from nodebake.protocol.administrators import ADMIN_BINDING
-from nodebake.protocol.generation_record import GenerationRecord
-from nodebake.protocol.rotation import CA, ENCRYPTION, KINDS, SERVICE_ACCOUNT
+from nodebake.protocol.updates import facts
+from nodebake.protocol.updates.generation_record import GenerationRecord
+from nodebake.protocol.updates.rotation import CA, ENCRYPTION, KINDS, SERVICE_ACCOUNT
 from tests.support import samples
 from tests.support.generations import NEWEST
 from tests.support.layout import on_loopback

@@ -17,9 +17,9 @@ import yaml
 
 from nodebake.agent.content import images
 from nodebake.agent.content.client import Client, ContentError, client_context
+from nodebake.agent.controller.apply.recorded_apply import RecordedApply
 from nodebake.agent.controller.inventory import read_artifact
-from nodebake.agent.controller.recorded_apply import RecordedApply
-from nodebake.agent.controller.server_side_apply import ServerSideApply
+from nodebake.agent.controller.objects.server_side_apply import ServerSideApply
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.kube import client_certificates
 from nodebake.agent.kube.client import APPLY, MERGE, ApiError

@@ -24,9 +24,10 @@ from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from nodebake.protocol import image_catalog, paths
+from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.image_archive import read_archive
+from nodebake.protocol.images import image_catalog
+from nodebake.protocol.images.image_archive import read_archive
 from tests.lab.workload import write_image
 from tests.support import samples
 from tests.support.content import add_generation, certificate, client, serving, switch_to

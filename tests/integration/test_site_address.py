@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.agent.install import site_address
+from nodebake.agent.install.networking import site_address
 from nodebake.agent.status.network import site
 from nodebake.builder.render import overlays
 from nodebake.builder.render.network import node_file
 from nodebake.protocol import paths
-from nodebake.protocol.choices import DHCP, SiteAddress
+from nodebake.protocol.machine.choices import DHCP, SiteAddress
 from tests.support import namespaces
 from tests.support.cluster_files import load
 from tests.support.namespaces import Host

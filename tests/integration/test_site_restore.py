@@ -27,10 +27,10 @@ from nodebake.agent.restore import bundles
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.generation_record import GenerationRecord
-from nodebake.protocol.rotation import Keys
-from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.updates.generation import Generation, Lineage
+from nodebake.protocol.updates.generation_record import GenerationRecord
+from nodebake.protocol.updates.rotation import Keys
+from nodebake.protocol.updates.target import Build, ClusterTarget
 from tests.lab.workload import write_image
 from tests.support import backup_programs, samples
 from tests.support.content import client, serving

@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from nodebake.protocol import paths, restarts
+from nodebake.protocol import paths
+from nodebake.protocol.machine import restarts
 from tests.support import samples
 from tests.support.layout import Layout, on_loopback
 

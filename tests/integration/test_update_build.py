@@ -16,9 +16,9 @@ from nodebake.agent.update.bundle import Bundle, open_bundle
 from nodebake.builder.credentials.encryption import ENCRYPTED
 from nodebake.builder.site import history_file
 from nodebake.protocol import paths
-from nodebake.protocol.archive import read_manifest
-from nodebake.protocol.receipt import Receipt
-from nodebake.protocol.update_round import UpdateRound
+from nodebake.protocol.artifacts.archive import read_manifest
+from nodebake.protocol.updates.receipt import Receipt
+from nodebake.protocol.updates.update_round import UpdateRound
 from tests.conftest import Project, copy_project
 from tests.support import stores
 from tests.support.cluster_files import edit

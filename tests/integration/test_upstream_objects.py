@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from nodebake.builder import addons
-from nodebake.builder.checks import prerequisites
+from nodebake.builder.checks.objects import prerequisites
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.sources import definitions

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.checks.value_effects import without_effect
+from nodebake.builder.checks.trial_install.value_effects import without_effect
 from tests.support import upstream
 from tests.support.chart_site import item
 from tests.support.charts import package

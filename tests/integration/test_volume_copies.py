@@ -37,9 +37,10 @@ from nodebake.agent.kube.resources import VOLUMES
 from nodebake.agent.metrics import copies as metrics
 from nodebake.agent.metrics.gauges import exposition
 from nodebake.agent.restore import after_restore, bundles
-from nodebake.agent.status import copies as status
+from nodebake.agent.status.cluster import copies as status
 from nodebake.builder.model.cluster import BackupTarget
-from nodebake.protocol import claims, paths
+from nodebake.protocol import paths
+from nodebake.protocol.backups import claims
 from nodebake.protocol.errors import AgentError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
 from tests.lab.outside import Host

@@ -11,7 +11,7 @@ import tarfile
 from pathlib import Path
 
 from nodebake.builder.model.resources import resource
-from nodebake.protocol.image_names import containerd_name
+from nodebake.protocol.images.image_names import containerd_name
 from tests.lab import rootfs
 from tests.lab.workload import write_image
 from tests.support import runbook, upstream

@@ -5,7 +5,7 @@ import time
 
 from nodebake.builder.lab.host import wait
 from nodebake.protocol import os_image, paths
-from nodebake.protocol.rollout import Phase, Rollout, RolloutState
+from nodebake.protocol.updates.rollout import Phase, Rollout, RolloutState
 from tests.conftest import Project
 from tests.lab import checks, nfs, updates, workload
 from tests.lab.lab import Lab

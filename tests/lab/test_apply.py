@@ -13,9 +13,10 @@ from typing import Any
 
 from nodebake.agent.status.first_boot import STEPS
 from nodebake.builder.lab import host
-from nodebake.protocol import manifest, paths
-from nodebake.protocol.archive import Archive, read_manifest
-from nodebake.protocol.payload import Payload, mount_point
+from nodebake.protocol import paths
+from nodebake.protocol.artifacts import manifest
+from nodebake.protocol.artifacts.archive import Archive, read_manifest
+from nodebake.protocol.artifacts.payload import Payload, mount_point
 from tests.conftest import Project
 from tests.lab import checks
 from tests.lab.checks import get

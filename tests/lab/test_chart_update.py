@@ -3,7 +3,7 @@
 import re
 from dataclasses import dataclass
 
-from nodebake.protocol import receipt
+from nodebake.protocol.updates import receipt
 from tests.lab import checks
 from tests.lab.lab import Lab
 from tests.lab.releases import Release, helm_charts

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.protocol.disk_layout import ESP_SIZE, ROOT_NAME, TARBALL
+from nodebake.protocol.artifacts.disk_layout import ESP_SIZE, ROOT_NAME, TARBALL
 from tests.lab.checks import wait_machine_installed, wait_ready
 from tests.lab.container import Container
 from tests.lab.operators import Operator

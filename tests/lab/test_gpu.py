@@ -12,7 +12,7 @@ import yaml
 
 from nodebake.builder.model.resources import resource
 from nodebake.protocol import paths
-from nodebake.protocol.image_names import containerd_name
+from nodebake.protocol.images.image_names import containerd_name
 from tests.lab import checks, nvidia, updates, workload
 from tests.lab.lab import Lab
 from tests.lab.machine import Machine

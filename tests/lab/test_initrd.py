@@ -15,7 +15,8 @@ from nodebake.builder.lab import host
 from nodebake.builder.model.files import File
 from nodebake.builder.render.overlays import OVERLAYS
 from nodebake.builder.util.hashing import hash_file
-from nodebake.protocol import disk_layout, os_image
+from nodebake.protocol import os_image
+from nodebake.protocol.artifacts import disk_layout
 from tests.lab import installer_media
 from tests.lab.installer_media import REFUSALS, Media
 from tests.lab.server import Disk, Server

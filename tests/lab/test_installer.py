@@ -13,7 +13,7 @@ import pytest
 from nodebake.builder.formats.iso import EFI_IMAGE
 from nodebake.builder.lab import host
 from nodebake.builder.lab.host import wait
-from nodebake.protocol.installer_settings import DiskRule
+from nodebake.protocol.artifacts.installer_settings import DiskRule
 from tests.lab import installer_media
 from tests.lab.installer_media import NAME, REFUSALS, STARTED, Media, power_cycle
 from tests.lab.lab import Lab

@@ -10,9 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.protocol import archive, paths, update_round
+from nodebake.protocol import paths
+from nodebake.protocol.artifacts import archive
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.target import Position
+from nodebake.protocol.updates import update_round
+from nodebake.protocol.updates.target import Position
 from nodebake.protocol.versions import NODEBAKE_VERSION
 from tests.conftest import Project
 from tests.lab import checks, workload

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodebake.protocol.disk_layout import ARRAY
-from nodebake.protocol.installer_settings import DiskRule
+from nodebake.protocol.artifacts.disk_layout import ARRAY
+from nodebake.protocol.artifacts.installer_settings import DiskRule
 from tests.lab.installer_media import NAME, REFUSALS, STARTED, Media, power_cycle
 from tests.lab.lab import Lab
 from tests.lab.scenario import Baker

@@ -10,10 +10,10 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from nodebake.agent.controller.server_side_apply import revision_of
+from nodebake.agent.controller.objects.server_side_apply import revision_of
 from nodebake.protocol import paths
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.generation_record import GenerationRecord
+from nodebake.protocol.updates.generation_record import GenerationRecord
 from nodebake.protocol.versions import NODEBAKE_VERSION
 from tests.lab import bank, checks, workload
 from tests.lab.lab import Lab

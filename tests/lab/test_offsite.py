@@ -5,7 +5,7 @@ from contextlib import closing
 from functools import partial
 
 from nodebake.protocol import paths
-from nodebake.protocol.choices import Choices
+from nodebake.protocol.machine.choices import Choices
 from tests.lab import bank, checks, log_steps, lost_site, updates
 from tests.lab.lost_site import MOUNT_POINT, UPLOAD, Site
 from tests.lab.scenario import Baker, report, run_steps, status

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.formats.update_directory import files_of
-from nodebake.protocol import receipt
-from nodebake.protocol.receipt import Receipt
+from nodebake.protocol.updates import receipt
+from nodebake.protocol.updates.receipt import Receipt
 from tests.conftest import Project
 from tests.lab import checks, updates, workload
 from tests.lab.lab import Lab

@@ -2,7 +2,7 @@
 
 import yaml
 
-from nodebake.agent.controller.node_labels import REMOVED_TAINT
+from nodebake.agent.controller.nodes.node_labels import REMOVED_TAINT
 from tests.lab import checks, updates, workload
 from tests.lab.checks import get
 from tests.lab.lab import Lab

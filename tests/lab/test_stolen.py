@@ -16,7 +16,7 @@ import yaml
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.lab import host, media
 from nodebake.builder.lab.host import Argument
-from nodebake.protocol.payload import NODE_FILES
+from nodebake.protocol.artifacts.payload import NODE_FILES
 from tests.lab import checks
 from tests.lab.checks import get, items, ready_nodes, wait_ready
 from tests.lab.lab import Lab

@@ -16,7 +16,7 @@ from nodebake.builder.formats import update_directory
 from nodebake.builder.lab.host import LabError
 from nodebake.builder.model.resources import resource
 from nodebake.protocol import paths
-from nodebake.protocol.target import Position
+from nodebake.protocol.updates.target import Position
 from tests.lab import checks
 from tests.lab.checks import get, items
 from tests.lab.lab import Lab

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.protocol import claims, paths
+from nodebake.protocol import paths
+from nodebake.protocol.backups import claims
 from tests.lab import applications, bank, checks, workload
 from tests.lab.busy_databases import Database, local_claim, start_examiner
 from tests.lab.operators import Operator

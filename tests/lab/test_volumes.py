@@ -3,7 +3,7 @@
 import re
 
 from nodebake.protocol import paths
-from nodebake.protocol.data_disks import mount_unit
+from nodebake.protocol.machine.data_disks import mount_unit
 from tests.lab import checks, workload
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, install, run_steps, switched_on, wait_healthy

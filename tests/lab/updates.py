@@ -10,9 +10,9 @@ from nodebake.builder.formats.update_directory import files_of
 from nodebake.builder.lab import host
 from nodebake.builder.lab.host import wait
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import enabled_units
-from nodebake.protocol.restarts import HOST_UNITS
-from nodebake.protocol.update_round import BLOBS
+from nodebake.protocol.machine.daemons import enabled_units
+from nodebake.protocol.machine.restarts import HOST_UNITS
+from nodebake.protocol.updates.update_round import BLOBS
 from tests.conftest import Project
 from tests.lab.lab import Lab
 from tests.lab.machine import Machine

@@ -21,8 +21,8 @@ from nodebake.builder.model.cluster import Arch, Cluster, Node
 from nodebake.builder.model.files import Fetched, File, Image, Origin
 from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.sources.cache import Cache
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.manifest import Part
+from nodebake.protocol.artifacts.manifest import Part
+from nodebake.protocol.updates.generation import Generation, Lineage
 from tests.support.image_archives import oci
 
 NOW = datetime(2026, 11, 1, 12, 0, tzinfo=UTC)

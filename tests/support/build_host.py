@@ -11,9 +11,9 @@ from nodebake.builder.clusterfile import validation
 from nodebake.builder.credentials import store
 from nodebake.builder.site import history, lock_file
 from nodebake.builder.site.context import Build
-from nodebake.builder.sources import known_hosts
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian.apt import Deb
+from nodebake.builder.sources.http import known_hosts
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.util.progress import Lines
 

@@ -12,15 +12,15 @@ from typing import Any, cast
 from nodebake.agent.controller import stored_approvals
 from nodebake.agent.kube.client import Api
 from nodebake.agent.kube.client_certificates import Identity
-from nodebake.agent.update.command.removal_plan import RemovalPlan
+from nodebake.agent.update.command.objects.removal_plan import RemovalPlan
 from nodebake.agent.update.coordinator import commit, removals, transitions
 from nodebake.builder.model.cluster import HelmChart
 from nodebake.builder.model.resources import RBAC, resource
 from nodebake.builder.util.errors import Location
-from nodebake.protocol.generation import Generation
-from nodebake.protocol.rollout import Rollout, Trigger
-from nodebake.protocol.target import Build
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.generation import Generation
+from nodebake.protocol.updates.rollout import Rollout, Trigger
+from nodebake.protocol.updates.target import Build
 from tests.support import upstream
 from tests.support.charts import job
 from tests.support.layout import Running

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.checks import api_server, charts
-from nodebake.builder.checks.notes import Notes
+from nodebake.builder.checks.trial_install import api_server, charts
+from nodebake.builder.checks.trial_install.notes import Notes
 from nodebake.builder.formats import helm
 from nodebake.builder.tasks.steps.charts import obtain_materials
 from nodebake.builder.util.errors import BakeErrors

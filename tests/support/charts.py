@@ -11,7 +11,7 @@ import yaml
 
 from nodebake.builder.sources.components import load_components
 from nodebake.builder.util.hashing import sha256_of
-from nodebake.protocol.image_names import parse, server_of
+from nodebake.protocol.images.image_names import parse, server_of
 from tests.conftest import Project
 from tests.support import upstream
 from tests.support.image_archives import INDEX, MANIFEST, config_of, tar_of

@@ -16,7 +16,7 @@ from nodebake.agent.backup_store.bound_claims import Claim
 from nodebake.agent.backup_store.repository import Copy
 from nodebake.agent.volumes.set_aside import Entry
 from nodebake.protocol import paths
-from nodebake.protocol.claims import Coverage, Kind, Method
+from nodebake.protocol.backups.claims import Coverage, Kind, Method
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 from tests.support.plans import Site

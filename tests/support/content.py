@@ -15,7 +15,8 @@ from nodebake.builder.credentials import machine_certificates
 from nodebake.builder.credentials.profiles import CONTENT_CA, PKI
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import Image
-from nodebake.protocol import image_catalog, paths
+from nodebake.protocol import paths
+from nodebake.protocol.images import image_catalog
 from tests.support.layout import Layout, Running
 
 

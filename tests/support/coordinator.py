@@ -11,10 +11,10 @@ from nodebake.agent.update.coordinator.main import Coordinator
 from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
 from nodebake.agent.update.coordinator.scheduler import HelmProgress
 from nodebake.protocol import paths
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
-from nodebake.protocol.rotation import Keys
-from nodebake.protocol.update_round import MachineEntry, UpdateRound
+from nodebake.protocol.updates.generation import Generation, Lineage
+from nodebake.protocol.updates.rollout import MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.updates.rotation import Keys
+from nodebake.protocol.updates.update_round import MachineEntry, UpdateRound
 
 WORKER = MachineEntry("worker")
 MACHINES = {"control-1": WORKER._replace(role="control-plane"), "worker-1": WORKER}

@@ -24,9 +24,10 @@ from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, Api
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import VOLUMES
-from nodebake.agent.status import copies as status
+from nodebake.agent.status.cluster import copies as status
 from nodebake.builder.model.cluster import BackupTarget
-from nodebake.protocol import claims, paths
+from nodebake.protocol import paths
+from nodebake.protocol.backups import claims
 from tests.support import backup_programs, s3, volume_nodes
 from tests.support.plane import Stand
 

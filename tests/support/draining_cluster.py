@@ -14,14 +14,8 @@ from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import CONFIG_MAPS, NODES
 from nodebake.agent.update.coordinator.main import Coordinator
 from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
-from nodebake.protocol.rollout import (
-    CONFIG_MAP,
-    MachineReport,
-    Phase,
-    Rollout,
-    RolloutState,
-)
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.rollout import CONFIG_MAP, MachineReport, Phase, Rollout, RolloutState
 from tests.support import samples
 from tests.support.layout import on_loopback
 from tests.support.plane import Stand, begun, is_ready

@@ -11,12 +11,12 @@ from nodebake.agent.host.system import System
 from nodebake.agent.install.artifact import Reason
 from nodebake.agent.update.machine.follower import Follower
 from nodebake.protocol import paths
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.restarts import Impact
-from nodebake.protocol.rollout import Assignment, MachineReport, Rollout, RolloutState
-from nodebake.protocol.rotation import Keys
-from nodebake.protocol.target import Build, ClusterTarget
-from nodebake.protocol.update_round import MachineEntry, UpdateRound
+from nodebake.protocol.machine.restarts import Impact
+from nodebake.protocol.updates.generation import Generation, Lineage
+from nodebake.protocol.updates.rollout import Assignment, MachineReport, Rollout, RolloutState
+from nodebake.protocol.updates.rotation import Keys
+from nodebake.protocol.updates.target import Build, ClusterTarget
+from nodebake.protocol.updates.update_round import MachineEntry, UpdateRound
 
 VERSIONS = {"kubernetes": "v1.37.1", "etcd": "v3.6.5", "runc": "v1.5.1"}
 TARGET = MachineEntry("worker", "amd64", "10.0.0.2", "new-files")

@@ -2,11 +2,11 @@
 
 from dataclasses import replace
 
-from nodebake.protocol import facts
-from nodebake.protocol.ancestry import Head
-from nodebake.protocol.facts import REVOKED, Topic
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.updates import facts
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.facts import REVOKED, Topic
+from nodebake.protocol.updates.generation import Generation, Lineage
+from nodebake.protocol.updates.target import Build, ClusterTarget
 
 
 def child(parent: Head, number: int, admin: str = "", *, after: Head | None = None) -> Head:

@@ -21,11 +21,11 @@ from nodebake.builder.commands import main
 from nodebake.builder.credentials import encryption
 from nodebake.builder.site import history
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol import ancestry, approvals
-from nodebake.protocol.ancestry import Head
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.rollout import TRANSITIONS, Rollout, RolloutState, Trigger
-from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.updates import ancestry, approvals
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.rollout import TRANSITIONS, Rollout, RolloutState, Trigger
+from nodebake.protocol.updates.target import Build, ClusterTarget
 from tests.support import samples
 from tests.support.build_host import FILE, Host
 from tests.support.cluster_files import merged

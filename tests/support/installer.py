@@ -9,8 +9,8 @@ from nodebake.builder.artifacts import seed
 from nodebake.builder.credentials import store
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Cluster, Node
-from nodebake.protocol.manifest import ManifestKind, Part
-from nodebake.protocol.payload import NODE_FILES
+from nodebake.protocol.artifacts.manifest import ManifestKind, Part
+from nodebake.protocol.artifacts.payload import NODE_FILES
 from tests.support import manifests
 
 LIFE = store.Life(datetime.now(UTC) - timedelta(days=1), datetime.now(UTC) + timedelta(days=1))

@@ -26,8 +26,8 @@ from nodebake.builder.credentials import certificates, machine_certificates, sto
 from nodebake.builder.model.cluster import Cluster, Node, Role
 from nodebake.builder.model.files import File
 from nodebake.builder.render import objects, overlays
+from nodebake.protocol.machine.restarts import ENVIRONMENT_FILES
 from nodebake.protocol.paths import NODE_ENV, SETTINGS_ENV
-from nodebake.protocol.restarts import ENVIRONMENT_FILES
 from tests.support import samples
 
 IMAGES = {"pause": "registry.k8s.io/pause:3.10.2", "coredns": "registry.k8s.io/coredns/coredns:v1.14.6"}

@@ -17,14 +17,15 @@ import pytest
 from nodebake.agent.cli import main as cli
 from nodebake.agent.host import files
 from nodebake.agent.host.system import CommandResult, System
-from nodebake.agent.install import generation_store, layers, main
+from nodebake.agent.install import main
 from nodebake.agent.install.artifact import Artifact, Reason
-from nodebake.agent.install.preflight import PROGRAMS
+from nodebake.agent.install.checks.preflight import PROGRAMS
+from nodebake.agent.install.store import generation_store, layers
 from nodebake.agent.status import etcd_disk
 from nodebake.protocol import paths
-from nodebake.protocol.manifest import Part
+from nodebake.protocol.artifacts.manifest import Part
+from nodebake.protocol.artifacts.payload import NODE_FILES, Payload, mount_point
 from nodebake.protocol.paths import BLOBS, CURRENT_PAYLOAD, FIRST_BOOT, GENERATIONS, HELD_ARTIFACT, INSTALLED
-from nodebake.protocol.payload import NODE_FILES, Payload, mount_point
 
 Files = Mapping[str, str | Path]  # path on the machine -> content, or target of a symbolic link
 UNITS = "/etc/systemd/system"

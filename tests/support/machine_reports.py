@@ -2,9 +2,9 @@
 
 from dataclasses import asdict
 
-from nodebake.protocol.rollout import MachineReport
-from nodebake.protocol.target import Position
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.rollout import MachineReport
+from nodebake.protocol.updates.target import Position
 
 
 def report_body(report: MachineReport) -> Json:

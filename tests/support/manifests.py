@@ -10,7 +10,7 @@ from pathlib import Path
 from nodebake.builder.credentials import store
 from nodebake.builder.formats import archive
 from nodebake.builder.formats.archive import Blob
-from nodebake.protocol.manifest import Manifest, ManifestKind
+from nodebake.protocol.artifacts.manifest import Manifest, ManifestKind
 from tests.support import artifacts, samples
 
 

@@ -31,9 +31,10 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from nodebake.agent.controller import bootstrap_tokens, checkpoint, csr_approver, csr_rules, object_record
 from nodebake.agent.controller import inventory_configmap as record
-from nodebake.agent.controller.node_labels import MARKER
+from nodebake.agent.controller.nodes import bootstrap_tokens, csr_approver, csr_rules
+from nodebake.agent.controller.nodes.node_labels import MARKER
+from nodebake.agent.controller.objects import checkpoint, object_record
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.kube import client_certificates
 from nodebake.agent.kube.client import MERGE, Api, ApiError
@@ -45,10 +46,10 @@ from nodebake.builder.credentials import store
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.render import overlays
 from nodebake.builder.util.hashing import sha256_of
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.generation_record import GenerationRecord
-from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.generation import Generation, Lineage
+from nodebake.protocol.updates.generation_record import GenerationRecord
+from nodebake.protocol.updates.target import Build, ClusterTarget
 from tests.support.layout import IMAGES, Layout, Running
 
 CLIENT = csr_rules.CLIENT_SIGNER

@@ -17,13 +17,14 @@ from nodebake.agent.host.files import write_atomic
 from nodebake.agent.update.command import control
 from nodebake.agent.update.command import main as command
 from nodebake.builder.formats.archive import Blob
-from nodebake.protocol import paths, update_round
-from nodebake.protocol.ancestry import Head
-from nodebake.protocol.facts import Facts
-from nodebake.protocol.rollout import MachineReport, Phase, RolloutState
-from nodebake.protocol.rotation import Keys
-from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol import paths
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates import update_round
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.facts import Facts
+from nodebake.protocol.updates.rollout import MachineReport, Phase, RolloutState
+from nodebake.protocol.updates.rotation import Keys
+from nodebake.protocol.updates.target import Build, ClusterTarget
 from tests.support.coordinator import MACHINES, MANIFEST, Cluster, reconcile
 from tests.support.follower import VERSIONS
 from tests.support.generations import FIRST
@@ -119,8 +120,8 @@ class Site:
             "etcd.client.Etcd": Mock(return_value=Mock(call=self._call_etcd)),
             "install.generation_record._ask_control_planes": lambda system: [],
             "update.command.control.time": Mock(),
-            "update.command.data_rollback.masters": MagicMock(),
-            "update.command.data_rollback.Checkpoint": self._checkpoint,
+            "update.command.claims.data_rollback.masters": MagicMock(),
+            "update.command.claims.data_rollback.Checkpoint": self._checkpoint,
             "update.command.main.masters": MagicMock(),
             "update.command.machine_list.read": lambda system: MANIFEST,
             "update.command.commit.backups": self.backups,
@@ -129,13 +130,13 @@ class Site:
             "update.command.node_files.find": lambda system, content, build: self._files(build.number),
             "update.command.node_files.save": self.save_build,
             "update.command.node_plan.describe": self.describe_nodes,
-            "update.command.removal_plan.has_checkpoint": Mock(return_value=True),
+            "update.command.objects.removal_plan.has_checkpoint": Mock(return_value=True),
             "update.command.preflight.check_cluster": lambda *_, **__: [],
-            "update.command.removal_plan.create": Mock(return_value=self.objects),
+            "update.command.objects.removal_plan.create": Mock(return_value=self.objects),
             "update.command.stored_bundles.verify_manifest": lambda system, blob: update_round.parse(blob),
-            "update.command.volume_plan.masters": MagicMock(),
-            "update.command.volume_plan.bound_claims.read": lambda api, has_target: self.claims,
-            "update.command.volume_plan.Checkpoint": self._checkpoint,
+            "update.command.claims.volume_plan.masters": MagicMock(),
+            "update.command.claims.volume_plan.bound_claims.read": lambda api, has_target: self.claims,
+            "update.command.claims.volume_plan.Checkpoint": self._checkpoint,
             "update.coordinator.main.verify_manifest": lambda system, blob: update_round.parse(blob),
             "update.progress.follow": lambda system, rollout: rollout.is_running,
             "backup.downtime.unfinished": lambda api: self.held,

@@ -7,7 +7,7 @@ from typing import Any
 
 from nodebake.builder.site import receipts
 from nodebake.builder.site.context import Build
-from nodebake.protocol.receipt import Receipt
+from nodebake.protocol.updates.receipt import Receipt
 from tests.support.build_host import NOW
 
 

@@ -20,44 +20,41 @@ from nodebake.agent.backup_store import bound_claims, index, series
 from nodebake.agent.backup_store.target_status import TargetStatus
 from nodebake.agent.content import index as content_index
 from nodebake.agent.content.node_users import NodeUsers
-from nodebake.agent.controller import inventory, inventory_configmap, object_record
+from nodebake.agent.controller import inventory, inventory_configmap
 from nodebake.agent.controller.charts import managed_releases, release_rollback, releases
-from nodebake.agent.controller.checkpoint import Checkpoint, Kind
+from nodebake.agent.controller.objects import object_record
+from nodebake.agent.controller.objects.checkpoint import Checkpoint, Kind
 from nodebake.agent.etcd import backups, database, uploads
 from nodebake.agent.etcd.member import data, peers, recover, roster
 from nodebake.agent.host import data_disks, generations, identity
 from nodebake.agent.host.system import System
-from nodebake.agent.install import (
-    accounts,
-    changes,
-    entry,
-    generation_record,
-    machine_settings,
-    removed_logins,
-    rollback,
-)
+from nodebake.agent.install import changes, entry, generation_record, machine_settings, rollback
+from nodebake.agent.install.logins import accounts, removed_logins
 from nodebake.agent.kube.client import ApiError
 from nodebake.agent.kube.resources import VOLUMES
 from nodebake.agent.restore import interim
 from nodebake.agent.restore.bundles import Index
 from nodebake.agent.restore.progress import Progress
 from nodebake.agent.status import cluster_objects, target
-from nodebake.agent.update.command import earlier_data, node_files
+from nodebake.agent.update.command import node_files
+from nodebake.agent.update.command.claims import earlier_data
 from nodebake.agent.update.coordinator import held_claims
 from nodebake.agent.update.machine import activation
 from nodebake.agent.volume_service import set_aside_expiry
 from nodebake.agent.volumes import set_aside_list, swap, verified_copies
 from nodebake.agent.volumes.directory import Directory
-from nodebake.protocol import image_catalog, paths, rotation, update_round, versions
-from nodebake.protocol.ancestry import Head
-from nodebake.protocol.choices import Choices
-from nodebake.protocol.findings import Findings
-from nodebake.protocol.generation import Generation
-from nodebake.protocol.installer_settings import Settings
-from nodebake.protocol.parts import PartDescription
-from nodebake.protocol.receipt import RECEIPT
-from nodebake.protocol.rollout import MachineReport, Rollout
-from nodebake.protocol.target import Build
+from nodebake.protocol import paths, versions
+from nodebake.protocol.artifacts.installer_settings import Settings
+from nodebake.protocol.artifacts.parts import PartDescription
+from nodebake.protocol.backups.findings import Findings
+from nodebake.protocol.images import image_catalog
+from nodebake.protocol.machine.choices import Choices
+from nodebake.protocol.updates import rotation, update_round
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.generation import Generation
+from nodebake.protocol.updates.receipt import RECEIPT
+from nodebake.protocol.updates.rollout import MachineReport, Rollout
+from nodebake.protocol.updates.target import Build
 
 BUILD = Build(Generation(1, "a" * 12))
 BACKUP = "/backup"

@@ -14,10 +14,11 @@ from nodebake.agent.backup import hold_owner, namespace_restores
 from nodebake.agent.backup_store import bound_claims, index, proofs, sealed, series, target_status
 from nodebake.agent.backup_store.target_status import TargetStatus
 from nodebake.agent.content import index as content_index
-from nodebake.agent.controller import inventory, inventory_configmap, object_record
-from nodebake.agent.controller.apply_report import ApplyReport
+from nodebake.agent.controller import inventory, inventory_configmap
+from nodebake.agent.controller.apply.apply_report import ApplyReport
 from nodebake.agent.controller.charts import managed_releases, release_rollback
-from nodebake.agent.controller.checkpoint import Checkpoint, Kind, _SavedBase
+from nodebake.agent.controller.objects import object_record
+from nodebake.agent.controller.objects.checkpoint import Checkpoint, Kind, _SavedBase
 from nodebake.agent.etcd import backups, database, uploads
 from nodebake.agent.etcd.member import data, heal
 from nodebake.agent.etcd.member.recovery import Candidate
@@ -25,13 +26,16 @@ from nodebake.agent.etcd.member.state import MemberRecord, MemberState
 from nodebake.agent.host import generations
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
-from nodebake.agent.install import changes, generation_record, removed_logins, site_address
+from nodebake.agent.install import changes, generation_record
+from nodebake.agent.install.logins import removed_logins
+from nodebake.agent.install.networking import site_address
 from nodebake.agent.restore import interim
 from nodebake.agent.restore.bundles import Index
 from nodebake.agent.restore.progress import Progress
 from nodebake.agent.status.cluster_objects import Release
-from nodebake.agent.update.command import data_rollback, node_files
-from nodebake.agent.update.command.earlier_data import EarlierData
+from nodebake.agent.update.command import node_files
+from nodebake.agent.update.command.claims import data_rollback
+from nodebake.agent.update.command.claims.earlier_data import EarlierData
 from nodebake.agent.update.machine import activation
 from nodebake.agent.volume_service import set_aside_expiry
 from nodebake.agent.volumes import set_aside_list, swap
@@ -39,19 +43,19 @@ from nodebake.agent.volumes.directory import Directory
 from nodebake.agent.volumes.set_aside import Entry
 from nodebake.builder.model.files import File
 from nodebake.protocol import paths
-from nodebake.protocol.ancestry import Head
-from nodebake.protocol.choices import Choices
+from nodebake.protocol.artifacts.installer_settings import Settings
+from nodebake.protocol.artifacts.manifest import Part
+from nodebake.protocol.backups.findings import Findings
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.findings import Findings
-from nodebake.protocol.generation_record import GenerationRecord
-from nodebake.protocol.image_catalog import Catalog
-from nodebake.protocol.installer_settings import Settings
-from nodebake.protocol.manifest import Part
-from nodebake.protocol.receipt import Receipt
-from nodebake.protocol.restarts import Impact
-from nodebake.protocol.rollout import MachineReport, Rollout
-from nodebake.protocol.target import Position
-from nodebake.protocol.update_round import UpdateRound
+from nodebake.protocol.images.image_catalog import Catalog
+from nodebake.protocol.machine.choices import Choices
+from nodebake.protocol.machine.restarts import Impact
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.generation_record import GenerationRecord
+from nodebake.protocol.updates.receipt import Receipt
+from nodebake.protocol.updates.rollout import MachineReport, Rollout
+from nodebake.protocol.updates.target import Position
+from nodebake.protocol.updates.update_round import UpdateRound
 from tests.support.record_readers import BACKUP, BOUND_AT, BUILD, CLAIM, DIRECTORY, NODE, RESULT_FILE, VOLUME, Api
 from tests.support.record_values import example
 

@@ -29,7 +29,7 @@ import yaml
 from nodebake.builder.sources.components import load_components
 from nodebake.builder.sources.golang import find_go
 from nodebake.builder.util.hashing import sha256_of
-from nodebake.protocol.image_names import parse, server_of
+from nodebake.protocol.images.image_names import parse, server_of
 from tests.conftest import Project
 from tests.support.servers import Answer, Request, answering, body, status
 

@@ -8,12 +8,12 @@ from unittest.mock import patch
 from nodebake.agent.controller.deployment import Plan
 from nodebake.agent.controller.inventory import read_artifact
 from nodebake.agent.kube.resources import CONFIG_MAPS
-from nodebake.agent.update.command.removal_plan import RemovalPlan
+from nodebake.agent.update.command.objects.removal_plan import RemovalPlan
 from nodebake.agent.update.coordinator import removals, transitions
-from nodebake.protocol.generation import Generation
-from nodebake.protocol.generation_record import GenerationRecord
-from nodebake.protocol.rollout import CONFIG_MAP, Rollout, Trigger
-from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.updates.generation import Generation
+from nodebake.protocol.updates.generation_record import GenerationRecord
+from nodebake.protocol.updates.rollout import CONFIG_MAP, Rollout, Trigger
+from nodebake.protocol.updates.target import Build, ClusterTarget
 from tests.support.plane import Stand
 
 INSTALLATION = Plan(ClusterTarget.first(Build(Generation(1))), is_running=True)

@@ -18,12 +18,12 @@ from nodebake.agent.host.system import System
 from nodebake.agent.restore import site, site_claims
 from nodebake.agent.restore.application import main, plan
 from nodebake.agent.restore.progress import Progress
-from nodebake.agent.update.command import data_rollback
-from nodebake.agent.update.command.earlier_data import EarlierData
+from nodebake.agent.update.command.claims import data_rollback
+from nodebake.agent.update.command.claims.earlier_data import EarlierData
 from nodebake.agent.volumes import calls
 from nodebake.agent.volumes.set_aside_list import Listing
 from nodebake.protocol import paths
-from nodebake.protocol.claims import Kind
+from nodebake.protocol.backups.claims import Kind
 from nodebake.protocol.errors import AgentError
 from tests.support.memory_api import MemoryApi
 
@@ -179,7 +179,7 @@ class Site:
             "nodebake.agent.restore.application.plan.Changes": Mock(return_value=changes),
             "nodebake.agent.restore.application.work.Work.finish": Mock(),
             "nodebake.agent.restore.application.writer.put": Mock(),
-            "nodebake.agent.update.command.data_rollback.Checkpoint": Mock(),
+            "nodebake.agent.update.command.claims.data_rollback.Checkpoint": Mock(),
             "nodebake.agent.backup_store.catalog.listed_copies": lambda *_: self.found.copies,
             "nodebake.agent.backup_store.catalog.opened": lambda _: nullcontext(self.found),
             "nodebake.agent.backup.copy_to_node.deliver": self._deliver,

@@ -15,10 +15,10 @@ from nodebake.builder.sources.cache import Cache
 from nodebake.builder.sources.records import read_fetched
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.statefile import StateFile
-from nodebake.protocol.archive import Archive, read_manifest
-from nodebake.protocol.manifest import parse
-from nodebake.protocol.payload import Payload
-from nodebake.protocol.restarts import Files
+from nodebake.protocol.artifacts.archive import Archive, read_manifest
+from nodebake.protocol.artifacts.manifest import parse
+from nodebake.protocol.artifacts.payload import Payload
+from nodebake.protocol.machine.restarts import Files
 from tests.support.doit_runs import BuildHost
 from tests.support.image_archives import docker, tar_of
 

@@ -19,8 +19,8 @@ from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import COMPONENTS, Component, load_components
 from nodebake.builder.sources.debian.packages import seccomp_headers
 from nodebake.builder.sources.definitions import MAX_MANIFEST_BYTES
-from nodebake.builder.sources.download import fetch_unpinned
-from nodebake.builder.sources.http_client import NotServed, Unreachable
+from nodebake.builder.sources.http.download import fetch_unpinned
+from nodebake.builder.sources.http.http_client import NotServed, Unreachable
 from nodebake.builder.sources.oci.pull import find_index
 from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError

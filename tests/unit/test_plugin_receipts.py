@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake import kubectl_plugin as plugin
-from nodebake.protocol.rollout import Rollout, RolloutState
+from nodebake.protocol.updates.rollout import Rollout, RolloutState
 from tests.support.generations import target_after
 
 NAME = "north-receipt.json"

@@ -7,8 +7,8 @@ from copy import deepcopy
 from pathlib import Path
 
 from nodebake.installer.programs import reported_as, run
-from nodebake.protocol.choices import Choices
-from nodebake.protocol.installer_settings import Settings
+from nodebake.protocol.artifacts.installer_settings import Settings
+from nodebake.protocol.machine.choices import Choices
 
 
 def start_synchronizing(settings: Settings, choices: Choices) -> None:

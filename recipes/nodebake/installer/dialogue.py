@@ -8,8 +8,8 @@ from pathlib import Path
 from nodebake.installer.console import Console
 from nodebake.installer.disks import Content
 from nodebake.installer.hardware_check import Answer, HardwareCheck, Purpose, Question
-from nodebake.protocol.installer_settings import Settings
-from nodebake.protocol.interfaces import Interface
+from nodebake.protocol.artifacts.installer_settings import Settings
+from nodebake.protocol.machine.interfaces import Interface
 
 
 class Dialogue:

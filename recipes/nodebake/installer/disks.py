@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from nodebake.installer.programs import run
-from nodebake.protocol.disk_layout import read_ends
+from nodebake.protocol.artifacts.disk_layout import read_ends
 
 MBR_BYTES = 512
 _UNFINISHED = b"Unfinished installation of Nodebake: "

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from nodebake.installer.programs import reported_as, run
-from nodebake.protocol.disk_layout import FAST_DERIVATION
+from nodebake.protocol.artifacts.disk_layout import FAST_DERIVATION
 from nodebake.protocol.errors import AgentError
 
 _TPM = Path("/dev/tpmrm0")

@@ -10,7 +10,7 @@ from nodebake.installer.console import wrap
 from nodebake.installer.disks import Content, Disk
 from nodebake.installer.machine import Machine
 from nodebake.installer.policy import Policy
-from nodebake.protocol.installer_settings import DiskRule
+from nodebake.protocol.artifacts.installer_settings import DiskRule
 
 
 def listing(machine: Machine, disks: Sequence[Disk], remark: Callable[[Disk], str] = lambda _: "") -> str:

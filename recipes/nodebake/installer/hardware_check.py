@@ -10,11 +10,12 @@ from typing import NamedTuple
 
 from nodebake.installer.disks import Content, Disk
 from nodebake.installer.policy import REBUILD, Policy, refusal
-from nodebake.protocol import disk_layout, interfaces
-from nodebake.protocol.choices import Choices
+from nodebake.protocol.artifacts import disk_layout
+from nodebake.protocol.artifacts.installer_settings import Settings
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.installer_settings import Settings
-from nodebake.protocol.interfaces import Interface
+from nodebake.protocol.machine import interfaces
+from nodebake.protocol.machine.choices import Choices
+from nodebake.protocol.machine.interfaces import Interface
 
 
 class Purpose(Enum):

@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 from nodebake.installer.policy import REBUILD, refusal
 from nodebake.installer.seed import Seed
-from nodebake.protocol import kernel_memory
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.interfaces import Interface, scan
+from nodebake.protocol.machine import kernel_memory
+from nodebake.protocol.machine.interfaces import Interface, scan
 
 _CLOCK_TOLERANCE = 3600  # seconds: certificates are valid from one hour before the build
 _SET_CLOCK = "set the clock in the firmware setup, in UTC"

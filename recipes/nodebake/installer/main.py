@@ -17,10 +17,11 @@ from nodebake.installer.hardware_check import Answers, HardwareCheck, Purpose
 from nodebake.installer.machine import Machine
 from nodebake.installer.programs import mounted, reported_as
 from nodebake.installer.seed import Seed
-from nodebake.protocol import disk_layout, os_image
-from nodebake.protocol.choices import Choices
+from nodebake.protocol import os_image
+from nodebake.protocol.artifacts import disk_layout
+from nodebake.protocol.artifacts.manifest import fingerprint_of
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.manifest import fingerprint_of
+from nodebake.protocol.machine.choices import Choices
 
 _BOOT_FILES = Path("/")
 _MEDIA = Path("/media")

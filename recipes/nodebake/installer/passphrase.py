@@ -9,9 +9,9 @@ from pathlib import Path
 
 from nodebake.installer.console import Console
 from nodebake.installer.seed import COPY_AGAIN, Seed
+from nodebake.protocol.artifacts.media import ENCRYPTED_TARBALL
+from nodebake.protocol.artifacts.payload import VOLUME_ARCHIVE
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.media import ENCRYPTED_TARBALL
-from nodebake.protocol.payload import VOLUME_ARCHIVE
 
 
 def unlock(console: Console, seed: Seed, target: Path) -> Seed:

@@ -8,8 +8,8 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from nodebake.installer.disks import Content, Disk
+from nodebake.protocol.artifacts.installer_settings import SMALLEST_DISK, DiskRule
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.installer_settings import SMALLEST_DISK, DiskRule
 
 _EXTERNAL = ("usb", "fc", "fcoe", "iscsi")  # such a disk may belong to somebody else, even if it is empty
 _DATA_DISK_LABEL = re.compile(r"nb-[0-9a-f]{9}")  # see data_disks.label(). The device's name may have changed since

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nodebake.installer.disks import Content, Disk
-from nodebake.protocol import media
+from nodebake.protocol.artifacts import media
+from nodebake.protocol.artifacts.installer_settings import BOOT_FILES, Settings
+from nodebake.protocol.artifacts.manifest import Manifest, ManifestKind, claimed_key, verify
 from nodebake.protocol.errors import AgentError, InstallError
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.installer_settings import BOOT_FILES, Settings
-from nodebake.protocol.manifest import Manifest, ManifestKind, claimed_key, verify
 
 COPY_AGAIN = "copy the ISO from the build host again, and restart. To check a copy there: doit verify FILE"
 _SAME_BUILD = f"{COPY_AGAIN}. A thin seed needs the boot.iso of the same build"

@@ -20,8 +20,9 @@ from nodebake.installer import disks, encryption
 from nodebake.installer.disks import Disk, Esp
 from nodebake.installer.programs import mounted, run
 from nodebake.installer.seed import Seed
-from nodebake.protocol import disk_layout, os_image
-from nodebake.protocol.disk_layout import ARRAY, EMPTY_BYTES, ESP_SIZE, ESP_START, ROOT_START, Files
+from nodebake.protocol import os_image
+from nodebake.protocol.artifacts import disk_layout
+from nodebake.protocol.artifacts.disk_layout import ARRAY, EMPTY_BYTES, ESP_SIZE, ESP_START, ROOT_START, Files
 from nodebake.protocol.errors import AgentError
 
 _MOUNT_POINT = Path("/written")

@@ -25,7 +25,7 @@ INVENTORY = "/etc/nodebake/inventory.json"  # only on control planes
 API_SERVERS = "/etc/nodebake/api-servers"  # one line "NAME ADDRESS" for each control plane
 SETTINGS = "/etc/nodebake/settings"  # one line "SHA-256 PATH" for each settings file that a role's machines share
 NODE_SETTINGS = "/etc/nodebake/node-settings"  # the same for the settings files that are rendered for each machine
-SETTINGS_PART = "/etc/nodebake/settings-part.json"  # see protocol/parts.py
+SETTINGS_PART = "/etc/nodebake/settings-part.json"  # see protocol/artifacts/parts.py
 IDENTITY_PART = "/etc/nodebake/identity-part.json"
 REGISTRY_PIECES = "/etc/nodebake/registries"  # the settings in each registry's hosts.toml
 # One line "SHA-256 PATH [UNIT ...]" for each file of the machine's own settings, with the units that it restarts
@@ -85,7 +85,7 @@ ETCD_KUBELET_CA = f"{ETCD_PKI}/kubelet-serving-ca.crt"
 ETCD_BACKUP_KEY = f"{ETCD_PKI}/backup.key"
 RETIRED_BACKUP_KEYS = f"{ETCD_PKI}/backup-retired.key"  # one per line, the newest first; absent before a replacement
 ETCD_BACKUPS = "/var/lib/nodebake-backups"
-BACKUP_INTERVAL = "/etc/nodebake/backup-interval"  # see protocol/intervals.py
+BACKUP_INTERVAL = "/etc/nodebake/backup-interval"  # see protocol/backups/intervals.py
 OBJECTS_KEY = "/etc/nodebake/saved-objects.key"  # one line for each key so far, the newest first; on control planes
 BACKUP_TARGET = "/etc/nodebake/rclone.conf"
 TYPED_BACKUP_TARGET = "/run/nodebake-target.conf"  # overrides BACKUP_TARGET during `nodebake restore site`
@@ -97,7 +97,7 @@ ETCD_DISK_LATENCY = "/var/lib/nodebake/etcd-disk"
 
 # Installation
 
-GENERATIONS = "/var/lib/nodebake-generations"  # see agent/install/generation_store.py
+GENERATIONS = "/var/lib/nodebake-generations"  # see agent/install/store/generation_store.py
 # One mount point for each layer, named after its ID. In memory, so that a refused machine writes nothing to its disk.
 LAYER_MOUNTS = "/run/nodebake_layers"  # a hyphen would need an escape in the names of mount units
 BLOBS = "/var/lib/nodebake-blobs"  # layers and blobs of images, each named after its SHA-256. Only root writes there
@@ -111,7 +111,7 @@ INSTALLER_SEED = "/var/lib/nodebake/seed"  # has the node tarball from the insta
 RECOVERY_KEY = "/var/lib/nodebake/recovery/key"  # on an encrypted boot disk, for data disks; key.age is beside it
 INSTALLED = "/var/lib/nodebake/installed"  # exists after a complete installation, and has the digest of the node files
 HIGHEST_GENERATION = "/var/lib/nodebake/highest-generation.json"  # no rollback lowers it
-GENERATION_RECORD = "/var/lib/nodebake/cluster-record.json"  # see protocol/generation_record.py
+GENERATION_RECORD = "/var/lib/nodebake/cluster-record.json"  # see protocol/updates/generation_record.py
 GENERATION_RECORD_LOCK = "/var/lib/nodebake/cluster-record.lock"
 FINISHED_GENERATION = "/var/lib/nodebake/finished-generation.json"  # with the facts to which a plan compares a bundle
 CHANGED_BY_HAND = "/var/lib/nodebake/changed-by-hand"  # the target's sequence at the last `apply` or `rollback`

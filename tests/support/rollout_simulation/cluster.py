@@ -5,10 +5,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
 from nodebake.agent.controller.inventory_configmap import InventoryRecord
-from nodebake.protocol.generation import Generation
-from nodebake.protocol.generation_record import GenerationRecord
-from nodebake.protocol.rollout import TRANSITIONS, MachineReport, Phase, Rollout, RolloutState
-from nodebake.protocol.target import ClusterTarget
+from nodebake.protocol.updates.generation import Generation
+from nodebake.protocol.updates.generation_record import GenerationRecord
+from nodebake.protocol.updates.rollout import TRANSITIONS, MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.updates.target import ClusterTarget
 
 from .machine import Disk, Machine
 from .media import Edition, Media

@@ -8,11 +8,12 @@ from nodebake.agent.content.index import OFFERED, PREVIOUS, STARTED
 from nodebake.agent.update.command import offer as offers
 from nodebake.agent.update.command import preflight
 from nodebake.agent.update.coordinator import transitions
-from nodebake.protocol import ancestry, versions
-from nodebake.protocol.ancestry import Head
+from nodebake.protocol import versions
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.rollout import Phase, Rollout, RolloutState
-from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.updates import ancestry
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.rollout import Phase, Rollout, RolloutState
+from nodebake.protocol.updates.target import Build, ClusterTarget
 
 from . import follower, invariants
 from .cluster import TIMEOUT_S, Cluster, Etcd

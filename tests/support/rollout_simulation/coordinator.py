@@ -5,9 +5,9 @@ from collections.abc import Mapping
 from nodebake.agent.content.index import FINISHED
 from nodebake.agent.controller import deployment
 from nodebake.agent.update.coordinator import scheduler, transitions
-from nodebake.protocol.generation_record import GenerationRecord
-from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
-from nodebake.protocol.rotation import RotationStep
+from nodebake.protocol.updates.generation_record import GenerationRecord
+from nodebake.protocol.updates.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.updates.rotation import RotationStep
 
 from . import invariants
 from .cluster import Cluster

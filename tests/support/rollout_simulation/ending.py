@@ -7,8 +7,8 @@ from nodebake.agent.update.machine import convergence
 from nodebake.agent.update.machine.activation import ActivationPhase
 from nodebake.agent.update.machine.convergence import Bundles
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.rollout import RolloutState
-from nodebake.protocol.target import Position
+from nodebake.protocol.updates.rollout import RolloutState
+from nodebake.protocol.updates.target import Position
 
 from . import commands, follower
 from .cluster import Cluster

@@ -6,14 +6,15 @@ from nodebake.agent.content.index import FINISHED, PREVIOUS
 from nodebake.agent.update.machine import assessment, behind, catch_up, convergence
 from nodebake.agent.update.machine.activation import Action, Activation, ActivationPhase
 from nodebake.agent.update.machine.convergence import Bundles, Decision, Step
-from nodebake.protocol import ancestry, versions
-from nodebake.protocol.ancestry import Head
+from nodebake.protocol import versions
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.generation_record import GenerationRecord
-from nodebake.protocol.restarts import Impact
-from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
-from nodebake.protocol.rotation import Keys
-from nodebake.protocol.target import ClusterTarget
+from nodebake.protocol.machine.restarts import Impact
+from nodebake.protocol.updates import ancestry
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.generation_record import GenerationRecord
+from nodebake.protocol.updates.rollout import MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.updates.rotation import Keys
+from nodebake.protocol.updates.target import ClusterTarget
 
 from . import invariants
 from .cluster import Cluster

@@ -6,7 +6,7 @@ from contextlib import suppress
 from nodebake.agent.content.index import OFFERED
 from nodebake.agent.update.coordinator import transitions
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.rollout import Phase, Rollout
+from nodebake.protocol.updates.rollout import Phase, Rollout
 
 from . import commands, coordinator, follower, invariants
 from .cluster import TICK_S, Cluster

@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 from nodebake.agent.update.coordinator import scheduler
 from nodebake.agent.update.machine import assessment
 from nodebake.agent.update.machine.convergence import Decision, Step
-from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState, WaitingFor
-from nodebake.protocol.target import ClusterTarget, Position
+from nodebake.protocol.updates.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState, WaitingFor
+from nodebake.protocol.updates.target import ClusterTarget, Position
 
 from .cluster import Cluster
 from .machine import Machine

@@ -9,9 +9,9 @@ from nodebake.agent.host.system import System
 from nodebake.agent.update.machine.activation import Action, Activation
 from nodebake.agent.update.machine.convergence import LocalState, Step
 from nodebake.protocol import paths
-from nodebake.protocol.generation_record import GenerationRecord
-from nodebake.protocol.rollout import MachineReport
-from nodebake.protocol.target import ClusterTarget, latest
+from nodebake.protocol.updates.generation_record import GenerationRecord
+from nodebake.protocol.updates.rollout import MachineReport
+from nodebake.protocol.updates.target import ClusterTarget, latest
 
 from .media import Edition
 

@@ -7,11 +7,11 @@ from functools import cached_property
 
 from nodebake.agent.controller.inventory import Inventory
 from nodebake.agent.update.machine.convergence import Software
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.generation_record import Finished
-from nodebake.protocol.rotation import CA, Keys, RotationStep
-from nodebake.protocol.target import Build
-from nodebake.protocol.update_round import MachineEntry, SlotImage, UpdateRound
+from nodebake.protocol.updates.generation import Generation, Lineage
+from nodebake.protocol.updates.generation_record import Finished
+from nodebake.protocol.updates.rotation import CA, Keys, RotationStep
+from nodebake.protocol.updates.target import Build
+from nodebake.protocol.updates.update_round import MachineEntry, SlotImage, UpdateRound
 
 WITHOUT_ETCD = ("worker", "load-balancer")
 _VERSIONS = {"kubernetes": "v1.36.1", "etcd": "v3.6.5", "runc": "v1.5.1"}

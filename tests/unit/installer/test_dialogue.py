@@ -16,8 +16,8 @@ from nodebake.installer import clock, disks, hardware, main, seed
 from nodebake.installer.console import Console
 from nodebake.installer.disks import Content, Disk, Esp
 from nodebake.installer.machine import Machine
-from nodebake.protocol.installer_settings import DiskRule, Settings
-from nodebake.protocol.interfaces import Interface
+from nodebake.protocol.artifacts.installer_settings import DiskRule, Settings
+from nodebake.protocol.machine.interfaces import Interface
 from tests.support.cluster_files import load
 
 ISO = Disk("/dev/test-iso", 1 << 30, Content.MEDIA, label="cidata")

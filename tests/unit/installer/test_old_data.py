@@ -12,7 +12,7 @@ from nodebake.installer import disks, main, writing
 from nodebake.installer.console import Console
 from nodebake.installer.disks import Content, Disk
 from nodebake.installer.programs import run
-from nodebake.protocol import disk_layout
+from nodebake.protocol.artifacts import disk_layout
 from nodebake.protocol.errors import AgentError
 
 pytestmark = pytest.mark.needs("root", "losetup", "blkdiscard", "wipefs")

@@ -5,8 +5,8 @@ import pytest
 
 from nodebake.installer.disks import Content, Disk
 from nodebake.installer.policy import Policy
+from nodebake.protocol.artifacts.installer_settings import DiskRule
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.installer_settings import DiskRule
 
 GIB = 1 << 30
 LINK = "/dev/disk/by-id/"

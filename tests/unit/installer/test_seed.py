@@ -8,12 +8,12 @@ import pytest
 from nodebake.builder.formats.archive import Blob
 from nodebake.installer import seed
 from nodebake.installer.machine import Machine
-from nodebake.protocol.archive import read_manifest
+from nodebake.protocol.artifacts.archive import read_manifest
+from nodebake.protocol.artifacts.installer_settings import BOOT_FILES
+from nodebake.protocol.artifacts.manifest import ManifestKind, parse
+from nodebake.protocol.artifacts.media import DOCUMENTS
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.installer_settings import BOOT_FILES
-from nodebake.protocol.interfaces import Interface
-from nodebake.protocol.manifest import ManifestKind, parse
-from nodebake.protocol.media import DOCUMENTS
+from nodebake.protocol.machine.interfaces import Interface
 from tests.support import manifests
 from tests.support.cluster_files import cluster, load, node
 from tests.support.installer import seed_documents

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from nodebake.builder.artifacts.seed import documents, installer_settings
-from nodebake.protocol.installer_settings import DiskRule, Settings
-from nodebake.protocol.manifest import Part
+from nodebake.protocol.artifacts.installer_settings import DiskRule, Settings
+from nodebake.protocol.artifacts.manifest import Part
 from tests.support import artifacts
 from tests.support.cluster_files import cluster, errors, load, merged, node
 

@@ -13,7 +13,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from nodebake.protocol import claims, paths
+from nodebake.protocol import paths
+from nodebake.protocol.backups import claims
 from nodebake.protocol.errors import AgentError
 
 from ..backup_store import bound_claims, lease, proofs

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.rollout import WORKING_STATES
+from nodebake.protocol.updates.rollout import WORKING_STATES
 
 from ..backup_store import catalog, series
 from ..backup_store.bound_claims import Claim

@@ -12,10 +12,10 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
 
-from nodebake.protocol import claims
+from nodebake.protocol.backups import claims
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.kubernetes.workloads import controller_of
 from nodebake.protocol.types import Json
-from nodebake.protocol.workloads import controller_of
 
 from ..host.log import abbreviate, printable
 from ..kube.client import MERGE, Api, ApiError, get_object, try_call

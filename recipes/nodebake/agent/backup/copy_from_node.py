@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from urllib.parse import quote
 
 from nodebake import kubectl_plugin
-from nodebake.protocol import claims
+from nodebake.protocol.backups import claims
 from nodebake.protocol.errors import AgentError
 
 from ..backup_store.bound_claims import Claim

@@ -7,7 +7,7 @@ from contextlib import suppress
 from enum import StrEnum
 from typing import NamedTuple
 
-from nodebake.protocol import claims
+from nodebake.protocol.backups import claims
 from nodebake.protocol.typed_json import Reader, UnreadableRecord
 from nodebake.protocol.types import Json
 

@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from nodebake import kubectl_plugin
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.rollout import PROBE
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.rollout import PROBE
 
 from ..host.identity import identity
 from ..host.system import System

@@ -17,10 +17,11 @@ from itertools import chain
 from typing import NamedTuple
 from urllib.parse import quote, urlencode
 
-from nodebake.protocol import claims, generated
+from nodebake.protocol.backups import claims
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.kubernetes import generated
+from nodebake.protocol.kubernetes.workloads import controller_of
 from nodebake.protocol.types import Json
-from nodebake.protocol.workloads import controller_of
 
 from ..backup_store.objects import Objects
 from ..host.log import printable

@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 
-from nodebake.protocol import claims, intervals
+from nodebake.protocol.backups import claims, intervals
 from nodebake.protocol.types import Json
 
 from ..backup_store import bound_claims, catalog, maintenance

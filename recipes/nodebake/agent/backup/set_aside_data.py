@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 
-from nodebake.protocol import claims
+from nodebake.protocol.backups import claims
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.types import Json

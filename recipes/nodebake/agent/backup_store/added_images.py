@@ -10,7 +10,7 @@ import tarfile
 from collections.abc import Iterator
 from urllib.parse import unquote
 
-from nodebake.protocol import archive
+from nodebake.protocol.artifacts import archive
 from nodebake.protocol.types import Json
 
 from ..content.client import Client, parts_of

@@ -9,8 +9,8 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from datetime import datetime
 
-from nodebake.protocol import claims
-from nodebake.protocol.claims import Coverage, Method
+from nodebake.protocol.backups import claims
+from nodebake.protocol.backups.claims import Coverage, Method
 from nodebake.protocol.typed_json import Reader, UnreadableRecord
 from nodebake.protocol.types import Json
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 
-from nodebake.protocol.claims import Kind
+from nodebake.protocol.backups.claims import Kind
 from nodebake.protocol.types import Json
 
 from ..etcd import backup_target

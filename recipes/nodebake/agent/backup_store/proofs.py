@@ -16,7 +16,7 @@ import time
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import asdict, replace
 
-from nodebake.protocol import claims
+from nodebake.protocol.backups import claims
 from nodebake.protocol.types import Json
 
 from ..kube.client import MERGE, Api

@@ -24,7 +24,7 @@ from typing import IO
 from urllib.parse import quote, unquote
 
 from nodebake.protocol import paths
-from nodebake.protocol.claims import Kind
+from nodebake.protocol.backups.claims import Kind
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from nodebake.protocol import claims
+from nodebake.protocol.backups import claims
 from nodebake.protocol.types import Json
 
 from ..kube.client import MERGE, Api

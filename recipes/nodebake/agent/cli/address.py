@@ -5,15 +5,17 @@ from __future__ import annotations
 import signal
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
-from nodebake.protocol import netplan, paths
-from nodebake.protocol.choices import DHCP, SiteAddress
-from nodebake.protocol.daemons import FIRST_BOOT_UNIT
+from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError, InstallError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.machine import netplan
+from nodebake.protocol.machine.choices import DHCP, SiteAddress
+from nodebake.protocol.machine.daemons import FIRST_BOOT_UNIT
 
 from ..host import identity
 from ..host.system import System, run
-from ..install import generation_store, network, site_address
+from ..install.networking import network, site_address
+from ..install.store import generation_store
 from ..status.network import site as site_status
 from .requirements import require_root
 

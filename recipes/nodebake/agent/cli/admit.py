@@ -15,7 +15,8 @@ from .requirements import local_content_service
 def admit(name: str) -> None:
     """Let a reinstalled worker join the cluster."""
     local_content_service()  # fails unless this is root on a control plane. Other machines lack `cryptography`
-    from ..controller import admission, inventory
+    from ..controller import inventory
+    from ..controller.nodes import admission
     from ..kube import masters
 
     system = System()

@@ -10,18 +10,21 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from nodebake.protocol import ancestry, paths
-from nodebake.protocol.daemons import FIRST_BOOT_UNIT
+from nodebake.protocol import paths
+from nodebake.protocol.artifacts.media import TARBALL
 from nodebake.protocol.errors import AgentError, UsageError
 from nodebake.protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
-from nodebake.protocol.media import TARBALL
+from nodebake.protocol.machine.daemons import FIRST_BOOT_UNIT
+from nodebake.protocol.updates import ancestry
 
 from ..host import generations
 from ..host.files import write_atomic
 from ..host.identity import identity
 from ..host.question import ask
 from ..host.system import System
-from ..install import generation_store, transient_unit, version_check
+from ..install import transient_unit
+from ..install.checks import version_check
+from ..install.store import generation_store
 from ..status import cluster_objects
 from ..update.bundle import Bundle
 from ..update.machine import apply_bundle, new_machine

@@ -8,8 +8,8 @@ from uuid import uuid4
 
 from ..content.client import ContentError
 from ..host.log import abbreviate
-from ..status.diagnose import DiagnosticArchive
-from ..status.send_diagnosis import TIMEOUT_S
+from ..status.diagnostics.diagnose import DiagnosticArchive
+from ..status.diagnostics.send_diagnosis import TIMEOUT_S
 from . import cluster_screen, cluster_status, machine_rows
 from .requirements import local_content_service
 

@@ -15,7 +15,7 @@ from nodebake.protocol.tables import WIDTH, table
 
 from ..host.log import abbreviate, printable
 from ..status import terminal
-from ..status.overview import Application, Kind, Overview, Problem, Release
+from ..status.cluster.overview import Application, Kind, Overview, Problem, Release
 from ..volumes import set_aside_list
 from .machine_rows import MachineRow
 

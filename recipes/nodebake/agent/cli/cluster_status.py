@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 
-from nodebake.protocol import deadlines
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.updates import deadlines
 
 from ..host import generations
 from ..host.system import System
 from ..status import cluster_objects, terminal
-from ..status.overview import Kind, Overview, Problem
+from ..status.cluster.overview import Kind, Overview, Problem
 from ..status.target import (
     finished_generation,
     next_bundle_advice,
@@ -116,7 +116,7 @@ def read_overview(rows: Sequence[MachineRow]) -> Overview:
 
 def _read_applications(system: System, rows: Sequence[MachineRow]) -> Overview:
     from ..kube import masters  # these modules need `cryptography`, which only control planes have
-    from ..status import applications
+    from ..status.cluster import applications
 
     reason = "this machine's API server does not answer, or has no Node"
     if any(row.kubelet for row in rows):  # otherwise each check would wait for its own timeout

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Sequence
 from itertools import groupby
 
-from nodebake.protocol.claims import ENABLED
+from nodebake.protocol.backups.claims import ENABLED
 from nodebake.protocol.errors import AgentError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.tables import table

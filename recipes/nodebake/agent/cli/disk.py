@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from nodebake.protocol.data_disks import mount_unit
 from nodebake.protocol.errors import UsageError
+from nodebake.protocol.machine.data_disks import mount_unit
 
 from ..host import data_disks, files
 from ..host.system import System, run
-from ..install import boot_disk, disks, generation_store, services
+from ..install import services
+from ..install.filesystems import boot_disk, disks
+from ..install.store import generation_store
 from .requirements import require_root
 
 

@@ -16,16 +16,16 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
-from nodebake.protocol.target import Position
 from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.target import Position
 
 from ..host.log import abbreviate
 from ..host.system import System
 from ..kube.as_node import is_ready
 from ..kube.client import ApiError
 from ..kube.resources import NODES
-from ..status.overview import Kind, Problem
+from ..status.cluster.overview import Kind, Problem
 from ..update.command import machine_list
 from ..volumes import set_aside_list
 from ..volumes.set_aside_list import Listing

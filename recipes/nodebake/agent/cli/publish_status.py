@@ -15,9 +15,9 @@ from nodebake.protocol.tables import table
 
 from ..host.log import abbreviate
 from ..host.system import System
-from ..status import published
-from ..status.overview import Kind, Overview, Problem
-from ..status.published import Answer
+from ..status.cluster import published
+from ..status.cluster.overview import Kind, Overview, Problem
+from ..status.cluster.published import Answer
 from . import cluster_status
 from .cluster_status import ClusterStatus
 

@@ -9,15 +9,16 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
-from nodebake.protocol import deadlines, paths
+from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError, UsageError
-from nodebake.protocol.receipt import MAX_TEXT, Machines, Receipt, Release, file_name
-from nodebake.protocol.target import ClusterTarget, Position, latest
+from nodebake.protocol.updates import deadlines
+from nodebake.protocol.updates.receipt import MAX_TEXT, Machines, Receipt, Release, file_name
+from nodebake.protocol.updates.target import ClusterTarget, Position, latest
 
 from ..host import files, generations
 from ..host.identity import identity
 from ..host.system import System
-from ..status.overview import Kind, Overview, Problem
+from ..status.cluster.overview import Kind, Overview, Problem
 from . import cluster_status, machine_rows
 from .machine_rows import MachineRow
 from .requirements import local_content_service

@@ -31,7 +31,8 @@ def start_over(*, keep_backups: bool = False, yes: bool) -> None:
     if identity.identity(system).role != "control-plane":
         raise UsageError("this machine is not a control plane", "Run this command on a control plane")
     from ..backup_store import session
-    from ..controller import first_start, inventory_configmap  # only control planes have `cryptography`
+    from ..controller import inventory_configmap  # only control planes have `cryptography`
+    from ..controller.apply import first_start
     from ..kube import masters
 
     with masters.connect(system, _USER) as api:

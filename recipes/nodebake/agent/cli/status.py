@@ -49,7 +49,7 @@ def health() -> ExitCode:
 
 def diagnose(output: Path | None, *, whole_cluster: bool) -> None:
     """Write the archive for support, and print its path."""
-    from ..status.diagnose import write  # `nodebake health` runs often, and does not need this large module
+    from ..status.diagnostics.diagnose import write  # `nodebake health` runs often, and does not need this large module
     from .cluster_diagnose import add_machines
 
     diagnosis = write(System(), output, add_machines if whole_cluster else None)

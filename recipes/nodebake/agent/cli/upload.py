@@ -50,7 +50,7 @@ def _report_claims(system: System) -> None:
     from ..backup import object_collector
     from ..backup_store import lease, session
     from ..kube import masters
-    from ..status import copies, last_backups
+    from ..status.cluster import copies, last_backups
 
     facts = copies.read(system)
     if facts and facts[0].problem:  # the operator may have repaired the target since the last run

@@ -13,7 +13,7 @@ from contextlib import closing
 from http import HTTPStatus
 
 from nodebake.protocol.administrators import ADMIN_BINDING
-from nodebake.protocol.daemons import API_PORT
+from nodebake.protocol.machine.daemons import API_PORT
 
 from ..kube.client import ApiError, Connection
 from .store import RequestError

@@ -7,9 +7,10 @@ from functools import lru_cache
 from pathlib import Path
 from threading import Lock
 
-from nodebake.protocol import image_catalog, paths
-from nodebake.protocol.image_catalog import Catalog
-from nodebake.protocol.image_files import Span
+from nodebake.protocol import paths
+from nodebake.protocol.images import image_catalog
+from nodebake.protocol.images.image_catalog import Catalog
+from nodebake.protocol.images.image_files import Span
 
 from .membership import Membership, is_withheld
 from .node_users import NodeUsers

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from http import HTTPStatus
 from threading import Lock
 
-from nodebake.protocol import ancestry, facts, rotation
-from nodebake.protocol.generation import Lineage
-from nodebake.protocol.generation_record import GenerationRecord
+from nodebake.protocol.updates import ancestry, facts, rotation
+from nodebake.protocol.updates.generation import Lineage
+from nodebake.protocol.updates.generation_record import GenerationRecord
 
 from ..host import generations
 from ..host.system import System

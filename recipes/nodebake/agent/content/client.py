@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import IO, Any
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import CONTENT_PORT
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.machine.daemons import CONTENT_PORT
 
 from ..host.connections import has_expired
 from ..kube.client import Connection

@@ -7,10 +7,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from urllib.parse import quote
 
-from nodebake.protocol import image_names, paths
+from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.image_archive import SAVE_AGAIN, Archive, parts_at, read_archive
-from nodebake.protocol.image_files import Span
+from nodebake.protocol.images import image_names
+from nodebake.protocol.images.image_archive import SAVE_AGAIN, Archive, parts_at, read_archive
+from nodebake.protocol.images.image_files import Span
 from nodebake.protocol.types import Json
 from nodebake.protocol.untrusted import InvalidArchive, inflated
 

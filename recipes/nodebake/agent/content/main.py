@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import CONTENT_PORT
+from nodebake.protocol.machine.daemons import CONTENT_PORT
 
 from ..host.connections import Limits
 from ..host.system import System

@@ -12,8 +12,8 @@ from functools import lru_cache
 from threading import Lock
 from typing import NamedTuple
 
-from nodebake.protocol import update_round
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.updates import update_round
 
 from ..host import generations
 from ..host.system import System

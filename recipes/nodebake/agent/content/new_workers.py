@@ -16,8 +16,9 @@ from contextlib import closing
 from http import HTTPStatus
 from pathlib import Path
 
-from nodebake.protocol import paths, update_round
-from nodebake.protocol.daemons import API_PORT
+from nodebake.protocol import paths
+from nodebake.protocol.machine.daemons import API_PORT
+from nodebake.protocol.updates import update_round
 
 from ..kube.client import ApiError, Connection
 from .bundles import send_bundles

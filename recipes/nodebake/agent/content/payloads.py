@@ -13,7 +13,7 @@ from functools import lru_cache
 from http import HTTPStatus
 from pathlib import Path
 
-from nodebake.protocol.image_files import Span
+from nodebake.protocol.images.image_files import Span
 
 from ..host.connections import ConcurrencyLimit
 from .membership import Membership, StoredBundle, is_withheld

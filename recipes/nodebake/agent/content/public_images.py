@@ -11,8 +11,10 @@ from collections.abc import Container
 from http import HTTPStatus
 from threading import Lock
 
-from nodebake.protocol import ancestry, facts, image_names, untrusted
-from nodebake.protocol.image_archive import media_type_of
+from nodebake.protocol import untrusted
+from nodebake.protocol.images import image_names
+from nodebake.protocol.images.image_archive import media_type_of
+from nodebake.protocol.updates import ancestry, facts
 
 from ..host import generations
 from ..host.connections import ConcurrencyLimit

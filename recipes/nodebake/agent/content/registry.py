@@ -19,9 +19,9 @@ from http import HTTPStatus
 from itertools import islice
 from urllib.parse import urlencode
 
-from nodebake.protocol import image_names
-from nodebake.protocol.daemons import CONTENT_PORT
-from nodebake.protocol.image_archive import architecture_of, check_architectures, media_type_of
+from nodebake.protocol.images import image_names
+from nodebake.protocol.images.image_archive import architecture_of, check_architectures, media_type_of
+from nodebake.protocol.machine.daemons import CONTENT_PORT
 from nodebake.protocol.types import Json
 from nodebake.protocol.untrusted import InvalidArchive
 

@@ -16,11 +16,12 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import NamedTuple
 
-from nodebake.protocol import paths, update_round
+from nodebake.protocol import paths
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.rollout import MAX_PROBLEM_LENGTH, ROLLOUT, MachineReport, Phase, Rollout, poll_interval
-from nodebake.protocol.target import Position
-from nodebake.protocol.update_round import MachineEntry, UpdateRound
+from nodebake.protocol.updates import update_round
+from nodebake.protocol.updates.rollout import MAX_PROBLEM_LENGTH, ROLLOUT, MachineReport, Phase, Rollout, poll_interval
+from nodebake.protocol.updates.target import Position
+from nodebake.protocol.updates.update_round import MachineEntry, UpdateRound
 
 from ..host import generations
 from ..host.crypto import decrypt

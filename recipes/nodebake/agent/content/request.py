@@ -16,8 +16,8 @@ from urllib.parse import parse_qsl, urlsplit
 
 from cheroot.server import HTTPRequest
 
-from nodebake.protocol.image_archive import parts_at
-from nodebake.protocol.image_files import Span
+from nodebake.protocol.images.image_archive import parts_at
+from nodebake.protocol.images.image_files import Span
 
 from ..host import https
 from .store import RequestError, Store

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from nodebake.protocol.generation_record import GenerationRecord
-from nodebake.protocol.rollout import Rollout, RolloutState
-from nodebake.protocol.target import Build, ClusterTarget, latest
 from nodebake.protocol.typed_json import UnreadableRecord
+from nodebake.protocol.updates.generation_record import GenerationRecord
+from nodebake.protocol.updates.rollout import Rollout, RolloutState
+from nodebake.protocol.updates.target import Build, ClusterTarget, latest
 
 from ..kube.client import Api
 from . import stored_approvals

@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Annotated, Literal, NamedTuple
 
 from nodebake.protocol import paths
-from nodebake.protocol.ancestry import Relation, relation
-from nodebake.protocol.generation import Lineage
-from nodebake.protocol.target import Build
 from nodebake.protocol.typed_json import APPLY_AGAIN, Key, Reader
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.ancestry import Relation, relation
+from nodebake.protocol.updates.generation import Lineage
+from nodebake.protocol.updates.target import Build
 
 from ..host import generations
 from ..host.system import System
@@ -132,7 +132,7 @@ class DesiredState:
         return [name for name in self.objects if name not in self.digests]
 
     def marked(self, label: Mapping[str, str]) -> dict[str, Json]:
-        """Return title -> object for Nodebake's own objects with a label of protocol/parts.py."""
+        """Return title -> object for Nodebake's own objects with a label of protocol/artifacts/parts.py."""
         own = {name: self.objects[name] for name in self.own_titles}
         return {name: item for name, item in own.items() if label.items() <= item["metadata"].get("labels", {}).items()}
 

@@ -22,9 +22,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, NamedTuple
 
-from nodebake.protocol.target import ClusterTarget
 from nodebake.protocol.typed_json import Key, Reader, UnreadableRecord
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.target import ClusterTarget
 
 from ..kube.client import Api, get_object, try_call
 from ..kube.resources import CONFIG_MAPS, NAMESPACE, command_to_delete

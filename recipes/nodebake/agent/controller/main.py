@@ -21,16 +21,19 @@ from ..kube.client import METADATA, METADATA_LIST, Api, ApiError
 from ..kube.client_certificates import Authority, Identity
 from ..kube.informer import Informer
 from ..kube.resources import CONFIG_MAPS, NODES
-from . import credential_objects, inventory_configmap, quotas
-from .applier import CONTROLLER_USER, Applier, ControllerConfig
-from .bootstrap_tokens import SECRETS, TOKEN_SELECTOR, CachedToken, TokenManager, cache_token
+from . import inventory_configmap
+from .apply.applier import CONTROLLER_USER, Applier
+from .apply.revocations import Revocations
 from .charts.installer import ChartInstaller
-from .csr_approver import CSRS, CachedCsr, CsrApprover, cache_csr
+from .config import ControllerConfig
 from .deployment import Deployment
 from .inventory import Inventory, Kubelet
 from .inventory_configmap import InventoryRecord
-from .node_labels import CachedNode, NodeLabeller, cache_node
-from .revocations import Revocations
+from .nodes import quotas
+from .nodes.bootstrap_tokens import SECRETS, TOKEN_SELECTOR, CachedToken, TokenManager, cache_token
+from .nodes.csr_approver import CSRS, CachedCsr, CsrApprover, cache_csr
+from .nodes.node_labels import CachedNode, NodeLabeller, cache_node
+from .objects import credential_objects
 
 log = logging.getLogger(__name__)
 

@@ -10,17 +10,18 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
-from nodebake.protocol.approvals import RECREATED
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.kubernetes.workloads import condition
 from nodebake.protocol.types import Json
-from nodebake.protocol.workloads import condition
+from nodebake.protocol.updates.approvals import RECREATED
 
 from ..kube.client import MERGE, METADATA, Api, get_object, is_unavailable
-from . import data_objects, inventory_configmap, object_record, owned_fields, prune
-from .checkpoint import Base, Checkpoint, Kind
+from . import inventory_configmap, prune
 from .deployment import Plan
-from .object_record import AppliedObject, ObjectRecord
-from .server_side_apply import MANAGER, ServerSideApply, revision_of
+from .objects import data_objects, object_record, owned_fields
+from .objects.checkpoint import Base, Checkpoint, Kind
+from .objects.object_record import AppliedObject, ObjectRecord
+from .objects.server_side_apply import MANAGER, ServerSideApply, revision_of
 
 
 @dataclass(frozen=True, slots=True)

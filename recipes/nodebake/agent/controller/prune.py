@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import logging
 
-from nodebake.protocol.approvals import RELEASE
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.approvals import RELEASE
 
 from ..kube.client import MERGE, METADATA, Api, get_object
-from . import data_objects
 from .charts import managed_releases
 from .charts.stored_release import StoredRelease
-from .data_objects import DataObjects
-from .object_record import AppliedObject
+from .objects import data_objects
+from .objects.data_objects import DataObjects
+from .objects.object_record import AppliedObject
 
 log = logging.getLogger(__name__)
 

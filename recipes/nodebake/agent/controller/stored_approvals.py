@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from nodebake.protocol import approvals
-from nodebake.protocol.rollout import CONFIG_MAP, ROLLOUT, Rollout
-from nodebake.protocol.target import ClusterTarget
 from nodebake.protocol.typed_json import UnreadableRecord
+from nodebake.protocol.updates import approvals
+from nodebake.protocol.updates.rollout import CONFIG_MAP, ROLLOUT, Rollout
+from nodebake.protocol.updates.target import ClusterTarget
 
 from ..kube.client import METADATA_LIST, Api
 from ..kube.resources import CONFIG_MAPS

@@ -20,7 +20,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from nodebake.protocol import intervals, paths
+from nodebake.protocol import paths
+from nodebake.protocol.backups import intervals
 from nodebake.protocol.errors import AgentError, UsageError
 
 from ..host.identity import identity
@@ -221,7 +222,7 @@ def require(system: System) -> None:
 
 
 def settings(system: System) -> configparser.ConfigParser:
-    """Return rclone's configuration, which is empty without a target. See protocol/rclone.py."""
+    """Return rclone's configuration, which is empty without a target. See protocol/backups/rclone.py."""
     configuration = configparser.ConfigParser(interpolation=None)
     configuration.read(_configuration(system), encoding="utf-8")
     return configuration

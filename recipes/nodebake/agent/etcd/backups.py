@@ -23,7 +23,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Annotated
 
-from nodebake.protocol import intervals, paths
+from nodebake.protocol import paths
+from nodebake.protocol.backups import intervals
 from nodebake.protocol.typed_json import INLINE, Reader, UnreadableRecord
 
 from ..host.files import rename_durably, write_atomic

@@ -18,8 +18,8 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import ETCD_CLIENT_PORT, ETCD_METRICS_PORT
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.machine.daemons import ETCD_CLIENT_PORT, ETCD_METRICS_PORT
 from nodebake.protocol.types import Json
 
 from ..kube.client import Connection

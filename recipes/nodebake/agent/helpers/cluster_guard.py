@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import CONTROLLER, NETWORK_POLICIES
+from nodebake.protocol.machine.daemons import CONTROLLER, NETWORK_POLICIES
 
 from ..host.files import write_atomic
 from ..host.system import System, run

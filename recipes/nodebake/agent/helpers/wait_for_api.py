@@ -17,7 +17,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import API_PORT
+from nodebake.protocol.machine.daemons import API_PORT
 
 from ..host.files import write_atomic
 from ..kube import api_servers

@@ -5,9 +5,10 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from nodebake.protocol import manifest, paths
+from nodebake.protocol import paths
+from nodebake.protocol.artifacts import manifest
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.update_round import UpdateRound
+from nodebake.protocol.updates.update_round import UpdateRound
 
 from .system import System
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from nodebake.protocol import data_disks, paths
+from nodebake.protocol import paths
+from nodebake.protocol.machine import data_disks
 from nodebake.protocol.typed_json import APPLY_AGAIN, Reader, UnreadableRecord
 
 from .identity import identity

@@ -14,11 +14,11 @@ import logging
 import os
 
 from nodebake.protocol import paths
-from nodebake.protocol.ancestry import FACTS_FILE, GENERATION_FILE, HEAD, MAX_BYTES, Head
-from nodebake.protocol.generation import Generation
-from nodebake.protocol.generation_record import RECORD_FILE, GenerationRecord
-from nodebake.protocol.target import ClusterTarget, latest
 from nodebake.protocol.typed_json import APPLY_AGAIN, Reader, UnreadableRecord
+from nodebake.protocol.updates.ancestry import FACTS_FILE, GENERATION_FILE, HEAD, MAX_BYTES, Head
+from nodebake.protocol.updates.generation import Generation
+from nodebake.protocol.updates.generation_record import RECORD_FILE, GenerationRecord
+from nodebake.protocol.updates.target import ClusterTarget, latest
 
 from .files import write_atomic
 from .system import System

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import Annotated, NamedTuple
 
 from nodebake.protocol import paths
-from nodebake.protocol.restarts import ENVIRONMENT_FILES
+from nodebake.protocol.machine.restarts import ENVIRONMENT_FILES
 from nodebake.protocol.typed_json import APPLY_AGAIN, Key, Reader, UnreadableRecord
 
 from . import generations

@@ -16,11 +16,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from nodebake.protocol import archive, image_catalog, image_names, paths
+from nodebake.protocol import paths
+from nodebake.protocol.artifacts import archive
 from nodebake.protocol.errors import AgentError, UpdateError
-from nodebake.protocol.image_archive import media_type_of, parts_at
-from nodebake.protocol.image_catalog import Catalog
-from nodebake.protocol.image_files import Span
+from nodebake.protocol.images import image_catalog, image_names
+from nodebake.protocol.images.image_archive import media_type_of, parts_at
+from nodebake.protocol.images.image_catalog import Catalog
+from nodebake.protocol.images.image_files import Span
 
 from .files import check_space_for_update, write_atomic
 from .log import NOTICE

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from nodebake.protocol import paths
-from nodebake.protocol.rollout import ROLLOUT, Rollout
+from nodebake.protocol.updates.rollout import ROLLOUT, Rollout
 
 from .system import System
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from nodebake.protocol import disk_layout, paths
+from nodebake.protocol import paths
+from nodebake.protocol.artifacts import disk_layout
 
 from .system import System
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import enabled_units
+from nodebake.protocol.machine.daemons import enabled_units
 
 from .system import System, run
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from nodebake.protocol.kernel_memory import split
+from nodebake.protocol.machine.kernel_memory import split
 
 from .system import System, run
 

@@ -9,10 +9,11 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
-from nodebake.protocol import manifest, paths
-from nodebake.protocol.daemons import enabled_units
-from nodebake.protocol.manifest import Manifest
-from nodebake.protocol.payload import NODE_FILES, Payload, mount_point
+from nodebake.protocol import paths
+from nodebake.protocol.artifacts import manifest
+from nodebake.protocol.artifacts.manifest import Manifest
+from nodebake.protocol.artifacts.payload import NODE_FILES, Payload, mount_point
+from nodebake.protocol.machine.daemons import enabled_units
 
 from ..host import files
 from ..host.system import System

@@ -8,15 +8,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from nodebake.protocol import paths, restarts
-from nodebake.protocol.manifest import Part
-from nodebake.protocol.restarts import Content, Impact
+from nodebake.protocol import paths
+from nodebake.protocol.artifacts.manifest import Part
+from nodebake.protocol.machine import restarts
+from nodebake.protocol.machine.restarts import Content, Impact
 from nodebake.protocol.typed_json import Reader, UnreadableRecord
 
 from ..host import files
 from ..host.system import System
-from . import blobs, generation_store, operator_units, write_files
+from . import operator_units, write_files
 from .artifact import Artifact, installed_files
+from .store import blobs, generation_store
 
 
 def impact_of(system: System, artifact: Artifact) -> Impact:

@@ -6,8 +6,8 @@ import logging
 from pathlib import Path
 
 from nodebake.protocol import paths
-from nodebake.protocol.media import TARBALL
-from nodebake.protocol.payload import VOLUME_ARCHIVE
+from nodebake.protocol.artifacts.media import TARBALL
+from nodebake.protocol.artifacts.payload import VOLUME_ARCHIVE
 
 from ..host.system import System
 

@@ -11,16 +11,17 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from nodebake.protocol import paths
-from nodebake.protocol.archive import BadPartError
+from nodebake.protocol.artifacts.archive import BadPartError
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.restarts import Impact
+from nodebake.protocol.machine.restarts import Impact
 from nodebake.protocol.typed_json import Reader
 
 from ..host.system import System, run
 from ..status import health
-from . import blobs, generation_store, layers, transient_unit
+from . import transient_unit
 from .artifact import Artifact, Reason
+from .store import blobs, generation_store, layers
 
 _RESULT = f"{paths.UPDATE_RUNTIME}/result.json"
 

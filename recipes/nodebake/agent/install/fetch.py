@@ -38,7 +38,7 @@ MAX_ATTEMPTS = 10  # successive attempts that each add less than CHUNK_BYTES
 MAX_PAUSE_S = 60.0  # between two attempts
 MAX_RESPONSE_S = 3600  # then a slow server gives way to the next one
 CHUNK_BYTES = 1 << 20
-CONTENT_PORT = 6444  # as in protocol/daemons.py
+CONTENT_PORT = 6444  # as in protocol/machine/daemons.py
 _TEMPORARY_STATUSES = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_EARLY, HTTPStatus.TOO_MANY_REQUESTS)
 _DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
 

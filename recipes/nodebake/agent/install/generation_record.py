@@ -1,4 +1,4 @@
-"""Keep the generation record (protocol/generation_record.py) in etcd and on the machines' disks in step.
+"""Keep the generation record (protocol/updates/generation_record.py) in etcd and on the machines' disks in step.
 
 A control plane reads the record before its API server starts, so the record cannot be a Kubernetes object.
 If copies have forked, etcd decides, and without etcd the other control planes do.
@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nodebake.protocol import paths, versions
-from nodebake.protocol.ancestry import Head, combine
-from nodebake.protocol.generation import Generation
-from nodebake.protocol.generation_record import RECORD_FILE, GenerationRecord
-from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.typed_json import UnreadableRecord, parse_cached
+from nodebake.protocol.updates.ancestry import Head, combine
+from nodebake.protocol.updates.generation import Generation
+from nodebake.protocol.updates.generation_record import RECORD_FILE, GenerationRecord
+from nodebake.protocol.updates.target import Build, ClusterTarget
 
 from ..content.client import Client, client_context
 from ..etcd import client as etcd

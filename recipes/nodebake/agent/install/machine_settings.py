@@ -11,9 +11,10 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from nodebake.protocol import paths, restarts
+from nodebake.protocol import paths
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.machine import restarts
 from nodebake.protocol.typed_json import Reader, UnreadableRecord
 
 from ..host import files, slots, trial_settings

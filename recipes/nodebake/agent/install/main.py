@@ -11,10 +11,10 @@ from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import CONTENT, CONTROLLER
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.restarts import HOST_UNITS, Impact
+from nodebake.protocol.machine.daemons import CONTENT, CONTROLLER
+from nodebake.protocol.machine.restarts import HOST_UNITS, Impact
 from nodebake.protocol.typed_json import UnreadableRecord
 
 from ..host import files, generations
@@ -24,32 +24,24 @@ from ..status import etcd_disk
 from ..status.first_boot import StepEvent
 from ..status.network import checks as network_checks
 from . import (
-    accounts,
-    ancestry_check,
-    blobs,
     changes,
     cleanup,
-    disks,
-    etcd_space,
-    generation_store,
-    identity_check,
-    layers,
     machine_settings,
-    media,
     move_from_0_3,
-    network,
     operator_units,
-    preflight,
     preload,
     rollback,
     services,
-    share_payloads,
-    version_check,
     version_gap,
     write_files,
 )
 from .artifact import Artifact, Reason
+from .checks import ancestry_check, identity_check, preflight, version_check
+from .filesystems import disks, etcd_space
+from .logins import accounts
+from .networking import network
 from .progress_log import ProgressLog
+from .store import blobs, generation_store, layers, media, share_payloads
 
 log = logging.getLogger(__name__)
 

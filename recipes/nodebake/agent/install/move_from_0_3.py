@@ -4,7 +4,8 @@
 installation commits, so an interruption leaves a machine that runs 0.3 and can be converted again. Control planes that
 still run 0.3 need their shared records. So finish() replaces those records only once all control planes have moved.
 
-Media of 0.3 are refused where they enter: see protocol/manifest.py, content/bundles.py and the program first-boot.
+Media of 0.3 are refused where they enter: see protocol/artifacts/manifest.py, content/bundles.py and the
+program first-boot.
 """
 
 from __future__ import annotations
@@ -15,13 +16,15 @@ import shutil
 import time
 from contextlib import suppress
 
-from nodebake.protocol import manifest, paths, rotation
-from nodebake.protocol.ancestry import HEAD, MAX_BYTES, for_0_3
+from nodebake.protocol import paths
+from nodebake.protocol.artifacts import manifest
 from nodebake.protocol.errors import InstallError, UpdateError
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.generation_record import Finished, GenerationRecord
-from nodebake.protocol.rollout import CONFIG_MAP, RolloutState
-from nodebake.protocol.target import TARGET, ClusterTarget
+from nodebake.protocol.updates import rotation
+from nodebake.protocol.updates.ancestry import HEAD, MAX_BYTES, for_0_3
+from nodebake.protocol.updates.generation_record import Finished, GenerationRecord
+from nodebake.protocol.updates.rollout import CONFIG_MAP, RolloutState
+from nodebake.protocol.updates.target import TARGET, ClusterTarget
 
 from ..content.client import Client, NotFoundError, local_client
 from ..content.index import parse_entries
@@ -31,8 +34,9 @@ from ..host.system import System
 from ..kube.client import Api, get_object
 from ..kube.resources import CONFIG_MAPS
 from ..volumes import directory
-from . import generation_record, generation_store
+from . import generation_record
 from .artifact import Artifact
+from .store import generation_store
 
 log = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from nodebake.protocol import paths
 
 from ..host import files
 from ..host.system import System, run
-from .layers import UNIT_FOLDER
+from .store.layers import UNIT_FOLDER
 
 log = logging.getLogger(__name__)
 

@@ -1,4 +1,7 @@
-"""Combine the settings of an earlier generation with the newest identity. protocol/parts.py describes both parts."""
+"""Combine the settings of an earlier generation with the newest identity.
+
+protocol/artifacts/parts.py describes both parts.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +13,11 @@ import shutil
 from pathlib import Path
 from typing import NamedTuple
 
-from nodebake.protocol import paths, restarts
+from nodebake.protocol import paths
+from nodebake.protocol.artifacts.parts import LISTINGS, PartDescription
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.parts import LISTINGS, PartDescription
+from nodebake.protocol.machine import restarts
 from nodebake.protocol.typed_json import APPLY_AGAIN, Reader, UnreadableRecord
 
 from ..host import files, generations, identity

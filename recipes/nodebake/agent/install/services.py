@@ -9,15 +9,15 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import CONTROLLER, ETCD_PEER_PORT, NETWORK_POLICIES
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.restarts import HOST_UNITS, Impact
+from nodebake.protocol.machine.daemons import CONTROLLER, ETCD_PEER_PORT, NETWORK_POLICIES
+from nodebake.protocol.machine.restarts import HOST_UNITS, Impact
 
 from ..host.system import System, run
 from ..status import health
 from ..status.first_boot import StepEvent
-from .preflight import listening_ports
+from .checks.preflight import listening_ports
 from .progress_log import ProgressLog
 
 log = logging.getLogger(__name__)

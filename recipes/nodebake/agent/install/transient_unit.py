@@ -11,9 +11,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import FIRST_BOOT_UNIT
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
+from nodebake.protocol.machine.daemons import FIRST_BOOT_UNIT
 
 from ..host.system import System
 

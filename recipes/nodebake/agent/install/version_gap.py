@@ -9,16 +9,16 @@ from __future__ import annotations
 import re
 
 from nodebake.protocol import paths, versions
+from nodebake.protocol.artifacts.payload import mount_point
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.payload import mount_point
-from nodebake.protocol.rollout import RolloutState
+from nodebake.protocol.updates.rollout import RolloutState
 from nodebake.protocol.versions import NODEBAKE_VERSION, REQUIRED_NODEBAKE, is_too_old
 
 from ..host import generations, last_rollout
 from ..host.system import System
-from . import generation_store
 from .artifact import Artifact, Reason
+from .store import generation_store
 
 # Only control planes and etcd machines have facts with the version, but every agent has this line in this module.
 _MODULE = "nodebake/protocol/versions.py"

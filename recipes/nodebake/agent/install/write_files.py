@@ -17,8 +17,8 @@ from nodebake.protocol.exit_codes import ExitCode
 
 from ..host import files
 from ..host.system import System
-from . import generation_store, layers
 from .artifact import Artifact, installed_files
+from .store import generation_store, layers
 
 log = logging.getLogger(__name__)
 

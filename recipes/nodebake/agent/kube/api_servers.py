@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 
-from nodebake.protocol.daemons import API_PORT
+from nodebake.protocol.machine.daemons import API_PORT
 
 from .client import Connection
 

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 from urllib.parse import urlencode, urlsplit
 
-from nodebake.protocol import api_json
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.kubernetes import api_json
 from nodebake.protocol.types import Json
 
 log = logging.getLogger(__name__)

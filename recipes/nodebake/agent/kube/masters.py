@@ -8,7 +8,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import API_PORT
+from nodebake.protocol.machine.daemons import API_PORT
 
 from ..host.system import System
 from .client import Api

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ..host.system import System
-from ..status import copies
+from ..status.cluster import copies
 from .gauges import Gauge, Sample
 
 

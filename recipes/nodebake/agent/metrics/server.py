@@ -17,7 +17,8 @@ from pathlib import Path
 
 from cheroot.server import HTTPRequest
 
-from nodebake.protocol import daemons, paths
+from nodebake.protocol import paths
+from nodebake.protocol.machine import daemons
 
 from ..host import https
 from ..host.connections import Limits, UntrustedInput

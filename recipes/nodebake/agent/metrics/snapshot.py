@@ -11,10 +11,10 @@ from contextlib import suppress
 from datetime import UTC, datetime
 
 from nodebake.protocol import paths
-from nodebake.protocol.ancestry import combine
-from nodebake.protocol.daemons import CONTROLLER, METRICS
-from nodebake.protocol.rollout import ROLLBACK_NAMES, RolloutState
+from nodebake.protocol.machine.daemons import CONTROLLER, METRICS
 from nodebake.protocol.typed_json import UnreadableRecord
+from nodebake.protocol.updates.ancestry import combine
+from nodebake.protocol.updates.rollout import ROLLBACK_NAMES, RolloutState
 
 from ..etcd import backups, uploads
 from ..etcd import client as etcd

@@ -20,11 +20,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from nodebake.protocol import paths, update_round
-from nodebake.protocol.ancestry import Head
+from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.generation_record import RECORD_FILE, GenerationRecord
 from nodebake.protocol.typed_json import Reader
+from nodebake.protocol.updates import update_round
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.generation_record import RECORD_FILE, GenerationRecord
 
 from ..content.client import Client, local_client, parts_of
 from ..content.index import FINISHED, OFFERED, PREVIOUS, STARTED, Entry, parse_entries

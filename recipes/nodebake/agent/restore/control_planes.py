@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nodebake.protocol import paths
-from nodebake.protocol.ancestry import Head
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.updates.ancestry import Head
 
 from ..backup import choice
 from ..etcd import backups, database, uploads

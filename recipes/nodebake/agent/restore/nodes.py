@@ -7,9 +7,10 @@ from datetime import UTC, datetime
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.workloads import is_offline
+from nodebake.protocol.kubernetes.workloads import is_offline
 
-from ..controller import admission, inventory
+from ..controller import inventory
+from ..controller.nodes import admission
 from ..helpers.cluster_guard import KUBE_SYSTEM, REPLACES
 from ..host import generations
 from ..host.log import abbreviate

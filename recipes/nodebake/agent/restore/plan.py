@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 
-from nodebake.protocol.ancestry import Head
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.target import ClusterTarget
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.target import ClusterTarget
 
 from ..backup_store.repository import Copy
 from ..etcd import uploads

@@ -18,10 +18,10 @@ from functools import partial
 from pathlib import PurePosixPath
 
 from nodebake.protocol import paths
-from nodebake.protocol.ancestry import Head
-from nodebake.protocol.claims import is_active
+from nodebake.protocol.backups.claims import is_active
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.workloads import is_serving
+from nodebake.protocol.kubernetes.workloads import is_serving
+from nodebake.protocol.updates.ancestry import Head
 
 from ..backup import choice, node
 from ..backup_store import added_images, bound_claims, catalog
@@ -31,7 +31,8 @@ from ..host import generations, identity
 from ..host.log import abbreviate
 from ..host.question import confirm
 from ..host.system import System
-from ..install import generation_record, share_payloads
+from ..install import generation_record
+from ..install.store import share_payloads
 from ..kube import masters
 from ..kube.client import Api
 from ..update.command import control

@@ -6,7 +6,8 @@ import getpass
 import re
 import sys
 
-from nodebake.protocol import paths, rclone
+from nodebake.protocol import paths
+from nodebake.protocol.backups import rclone
 from nodebake.protocol.errors import UsageError
 
 from ..host import question

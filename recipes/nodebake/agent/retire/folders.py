@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import FIRST_BOOT_UNIT
+from nodebake.protocol.machine.daemons import FIRST_BOOT_UNIT
 
 from ..host import data_disks, files, systemd
 from ..host.system import System, run, run_checked

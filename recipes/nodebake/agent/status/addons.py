@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from http import HTTPStatus
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import NETWORK_POLICIES
-from nodebake.protocol.quantities import to_bytes
+from nodebake.protocol.kubernetes.quantities import to_bytes
+from nodebake.protocol.machine.daemons import NETWORK_POLICIES
 
 from ..host.system import System
 from ..host.systemd import Unit

@@ -9,8 +9,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
-from nodebake.protocol import deadlines, paths
-from nodebake.protocol.deadlines import Deadline
+from nodebake.protocol import paths
+from nodebake.protocol.updates import deadlines
+from nodebake.protocol.updates.deadlines import Deadline
 
 from ..host.system import System, run
 

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 
 from nodebake.protocol import os_image, paths
-from nodebake.protocol.choices import Choices
+from nodebake.protocol.machine.choices import Choices
 from nodebake.protocol.versions import NODEBAKE_VERSION
 
 from ..etcd import backups, uploads
@@ -233,7 +233,7 @@ def _check_cluster_objects(system: System, status: Status) -> None:
     status.problems += report.problems
     status.warnings += report.warnings
     if report.state and _is_healthy(status, "kube-apiserver"):
-        from . import copies, deleted_objects  # need `cryptography`, which only control planes have
+        from .cluster import copies, deleted_objects  # need `cryptography`, which only control planes have
 
         status.warnings += deleted_objects.warnings(system)
         volumes = copies.state(system)

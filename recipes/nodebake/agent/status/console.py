@@ -11,7 +11,8 @@ import re
 from contextlib import suppress
 from datetime import UTC, datetime
 
-from nodebake.protocol import netplan, os_image, paths
+from nodebake.protocol import os_image, paths
+from nodebake.protocol.machine import netplan
 from nodebake.protocol.tables import table
 from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.versions import VERSIONS_FILE

@@ -1,4 +1,4 @@
-"""Look for the traces of an earlier installation, and report them to the controller (controller/first_start.py)."""
+"""Look for the traces of an earlier installation, and report them to controller/apply/first_start.py."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from nodebake.protocol import paths
+from nodebake.protocol.backups.findings import Backups, Findings
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.findings import Backups, Findings
 from nodebake.protocol.types import Json
 
 from ..etcd import backup_target, target_owner

@@ -14,7 +14,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import DAEMONS, Daemon
+from nodebake.protocol.machine.daemons import DAEMONS, Daemon
 
 from ..etcd.client import REPAIR_ETCD
 from ..host.system import System

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from nodebake.protocol import choices, paths
-from nodebake.protocol.rollout import RolloutState
-from nodebake.protocol.target import REAPPLY, ClusterTarget, Position
+from nodebake.protocol import paths
+from nodebake.protocol.machine import choices
 from nodebake.protocol.typed_json import Reader, UnreadableRecord
+from nodebake.protocol.updates.rollout import RolloutState
+from nodebake.protocol.updates.target import REAPPLY, ClusterTarget, Position
 
 from ..host import generations, last_rollout, slots
 from ..host.identity import identity

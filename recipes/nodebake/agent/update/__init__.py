@@ -1,4 +1,4 @@
-"""Bring the whole cluster to its target: the generation of the last confirmed plan (protocol/target.py).
+"""Bring the whole cluster to its target: the generation of the last confirmed plan (protocol/updates/target.py).
 
 Each actor has a package. `command` shows a plan on one control plane, and its confirmation moves the target and starts
 a rollout. `coordinator` runs on the control planes, and gives assignments to the machines. `machine` runs everywhere:

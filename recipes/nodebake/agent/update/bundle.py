@@ -10,9 +10,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
-from nodebake.protocol import archive, paths, pieces
-from nodebake.protocol.manifest import Part
-from nodebake.protocol.update_round import BLOBS, UpdateRound, parse
+from nodebake.protocol import paths
+from nodebake.protocol.artifacts import archive, pieces
+from nodebake.protocol.artifacts.manifest import Part
+from nodebake.protocol.updates.update_round import BLOBS, UpdateRound, parse
 
 from ..host.crypto import decrypt, verify_manifest
 from ..host.log import abbreviate

@@ -8,8 +8,8 @@ import time
 from collections.abc import Mapping
 
 from nodebake.protocol import paths
-from nodebake.protocol.rollout import Phase, Rollout, RolloutState
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.rollout import Phase, Rollout, RolloutState
 
 from ..host import generations, last_rollout
 from ..host.files import write_atomic

@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 from nodebake.protocol import paths
-from nodebake.protocol.quantities import to_bytes
+from nodebake.protocol.kubernetes.quantities import to_bytes
 
 from ..host.system import System
 

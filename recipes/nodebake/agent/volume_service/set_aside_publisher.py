@@ -7,7 +7,7 @@ import logging
 import time
 from dataclasses import asdict
 
-from nodebake.protocol import claims
+from nodebake.protocol.backups import claims
 
 from ..host.files import write_atomic
 from ..host.system import System

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import IO, cast
 
-from nodebake.protocol import claims
+from nodebake.protocol.backups import claims
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 

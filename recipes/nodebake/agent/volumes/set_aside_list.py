@@ -6,7 +6,8 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from nodebake.protocol import claims, paths
+from nodebake.protocol import paths
+from nodebake.protocol.backups import claims
 from nodebake.protocol.typed_json import Reader, UnreadableRecord
 from nodebake.protocol.types import Json
 

@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import CONTENT_PORT
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.machine.daemons import CONTENT_PORT
 
 from ..host import identity, sockets
 from ..host.system import System

@@ -7,7 +7,7 @@ import logging
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 
-from nodebake.protocol import claims
+from nodebake.protocol.backups import claims
 from nodebake.protocol.typed_json import Reader, UnreadableRecord
 from nodebake.protocol.types import Json
 

@@ -8,7 +8,7 @@ from nodebake.builder.addons.parts import Inputs
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.util.compact_json import Object
-from nodebake.protocol.ports import Port
+from nodebake.protocol.machine.ports import Port
 
 
 class Declaration(NamedTuple):

@@ -18,8 +18,9 @@ from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import File
 from nodebake.builder.sources.debian.tools import Tools
 from nodebake.builder.util.progress import Advance
-from nodebake.protocol import disk_layout, os_image
-from nodebake.protocol.disk_layout import ESP_START, ROOT_START
+from nodebake.protocol import os_image
+from nodebake.protocol.artifacts import disk_layout
+from nodebake.protocol.artifacts.disk_layout import ESP_START, ROOT_START
 
 TOOLS = ("e2fsprogs", "fdisk", "libarchive13t64", "mtools", squashfs.PACKAGE)  # mke2fs reads tar with libarchive
 _MIB = 1 << 20

@@ -1,4 +1,4 @@
-"""Pack layers, or take them from the download cache. protocol/payload.py describes a layer.
+"""Pack layers, or take them from the download cache. protocol/artifacts/payload.py describes a layer.
 
 A layer's bytes follow from its files and from the tools that pack them, so all roles and clusters share the layer.
 """
@@ -18,9 +18,9 @@ from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian import runtime
 from nodebake.builder.util.hashing import sha256_of
-from nodebake.protocol.manifest import Part
+from nodebake.protocol.artifacts.manifest import Part
+from nodebake.protocol.artifacts.payload import LAYERS
 from nodebake.protocol.paths import LAYER_MOUNTS
-from nodebake.protocol.payload import LAYERS
 
 TOOLS = (squashfs.PACKAGE, runtime.PYTHON)
 MTIME = 315532800  # 1980: some programs treat the time 0 as missing

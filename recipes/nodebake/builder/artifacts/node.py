@@ -1,7 +1,8 @@
 """Build the node tarball of a machine: the payload of its role, and the node files.
 
 Some node files are shared by all machines of a role, and others belong to one machine. Each node file is either a
-setting, which a rollback restores, or identity. A file is identity unless a listing names it (see protocol/parts.py).
+setting, which a rollback restores, or identity. A file is identity unless a listing names it (see
+protocol/artifacts/parts.py).
 """
 
 import hashlib
@@ -42,12 +43,12 @@ from nodebake.builder.util import assembly, compact_json
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import paths as agent_paths
-from nodebake.protocol.archive import END, Archive, read_manifest
+from nodebake.protocol.artifacts.archive import END, Archive, read_manifest
+from nodebake.protocol.artifacts.manifest import Manifest, ManifestKind, verify
+from nodebake.protocol.artifacts.payload import ALWAYS_ALLOWED, LARGEST_RATIO, NODE_FILES
 from nodebake.protocol.errors import InstallError
-from nodebake.protocol.facts import Facts, removed_kubelets
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.manifest import Manifest, ManifestKind, verify
-from nodebake.protocol.payload import ALWAYS_ALLOWED, LARGEST_RATIO, NODE_FILES
+from nodebake.protocol.updates.facts import Facts, removed_kubelets
+from nodebake.protocol.updates.generation import Generation, Lineage
 
 HOST_KEY = "/etc/ssh/ssh_host_ed25519_key"
 FETCH = "/etc/nodebake/fetch-payload"

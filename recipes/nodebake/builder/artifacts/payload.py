@@ -24,8 +24,8 @@ from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError, record_errors
 from nodebake.protocol import paths as agent_paths
 from nodebake.protocol import versions as agent_versions
-from nodebake.protocol.manifest import Part
-from nodebake.protocol.payload import Payload, mount_point
+from nodebake.protocol.artifacts.manifest import Part
+from nodebake.protocol.artifacts.payload import Payload, mount_point
 from nodebake.protocol.typed_json import Reader
 
 UNITS = "/etc/systemd/system"

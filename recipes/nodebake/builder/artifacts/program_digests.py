@@ -1,11 +1,12 @@
-"""Describe a payload's binaries in one file, from which protocol/restarts.py learns which of them have changed."""
+"""Describe a payload's binaries in one file, in which protocol/machine/restarts.py finds the changed ones."""
 
 import hashlib
 import json
 from collections.abc import Iterable
 
 from nodebake.builder.model.files import File
-from nodebake.protocol import paths, restarts
+from nodebake.protocol import paths
+from nodebake.protocol.machine import restarts
 
 
 def file(files: Iterable[File], *, agent: str, debian: str) -> File:

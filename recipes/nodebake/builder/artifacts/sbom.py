@@ -28,7 +28,7 @@ from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.sources import licenses
 from nodebake.builder.sources.components import Component, load_components
 from nodebake.builder.sources.debian.metadata import Package, SourcePackage
-from nodebake.protocol.image_names import parse
+from nodebake.protocol.images.image_names import parse
 from nodebake.protocol.versions import NODEBAKE_VERSION
 
 PATH = f"{CURRENT}/payload.cdx.json"

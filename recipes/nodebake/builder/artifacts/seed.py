@@ -19,11 +19,12 @@ from nodebake.builder.model.cluster import Cluster, Node, User
 from nodebake.builder.render import overlays
 from nodebake.builder.render.network import configuration
 from nodebake.builder.util import assembly, portable_yaml, quoting
-from nodebake.protocol import data_disks, kernel_memory, netplan, os_image
-from nodebake.protocol.installer_settings import DiskRule, Settings, needed_memory_mib
-from nodebake.protocol.manifest import FILE_NAME, Manifest, ManifestKind, Part
-from nodebake.protocol.media import ENCRYPTED_TARBALL, GRUB_VARIABLES, TARBALL
-from nodebake.protocol.payload import VOLUME_ARCHIVE
+from nodebake.protocol import os_image
+from nodebake.protocol.artifacts.installer_settings import DiskRule, Settings, needed_memory_mib
+from nodebake.protocol.artifacts.manifest import FILE_NAME, Manifest, ManifestKind, Part
+from nodebake.protocol.artifacts.media import ENCRYPTED_TARBALL, GRUB_VARIABLES, TARBALL
+from nodebake.protocol.artifacts.payload import VOLUME_ARCHIVE
+from nodebake.protocol.machine import data_disks, kernel_memory, netplan
 
 Content = bytes | Path | archive.Contents  # of a file in an ISO
 

@@ -9,12 +9,12 @@ from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import File, Image
 from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.util.compact_json import canonical_json
-from nodebake.protocol import image_catalog
-from nodebake.protocol.image_archive import OCI, unpacked_size
-from nodebake.protocol.image_catalog import BakedBlob, Catalog
-from nodebake.protocol.image_names import containerd_names
-from nodebake.protocol.manifest import Part
-from nodebake.protocol.payload import IMAGES
+from nodebake.protocol.artifacts.manifest import Part
+from nodebake.protocol.artifacts.payload import IMAGES
+from nodebake.protocol.images import image_catalog
+from nodebake.protocol.images.image_archive import OCI, unpacked_size
+from nodebake.protocol.images.image_catalog import BakedBlob, Catalog
+from nodebake.protocol.images.image_names import containerd_names
 
 
 def for_payload(images: Sequence[Image], served: Mapping[Arch, Sequence[Image]]) -> tuple[list[File], list[Blob]]:

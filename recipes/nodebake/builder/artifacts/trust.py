@@ -16,7 +16,7 @@ from nodebake.builder.util.installation import PACKAGE
 
 FOLDER = "/etc/nodebake-trust"
 _PACKAGE = "/usr/local/lib/nodebake-trust/nodebake"  # beside check-seed
-_PROTOCOL = ("archive", "errors", "exit_codes", "manifest", "media")
+_PROTOCOL = ("artifacts/archive", "errors", "exit_codes", "artifacts/manifest", "artifacts/media")
 MODULES = ("installer/trusted_seed.py", *(f"protocol/{name}.py" for name in _PROTOCOL))
 
 

@@ -1,4 +1,4 @@
-"""Write the update bundle: an archive and its blobs, which protocol/update_round.py describes."""
+"""Write the update bundle: an archive and its blobs, which protocol/updates/update_round.py describes."""
 
 import io
 from collections.abc import Collection, Mapping, Sequence
@@ -19,9 +19,9 @@ from nodebake.builder.model.history import blob_id
 from nodebake.builder.util.atomic import atomic_write
 from nodebake.builder.util.progress import Advance
 from nodebake.protocol import os_image
-from nodebake.protocol.generation import Lineage
-from nodebake.protocol.manifest import Part
-from nodebake.protocol.update_round import MachineEntry, SlotImage, UpdateRound
+from nodebake.protocol.artifacts.manifest import Part
+from nodebake.protocol.updates.generation import Lineage
+from nodebake.protocol.updates.update_round import MachineEntry, SlotImage, UpdateRound
 
 
 class Update:

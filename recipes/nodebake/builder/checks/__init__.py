@@ -1,4 +1,1 @@
-"""Checks that stop a build: for missing parts, misplaced secrets, and changes that a running cluster cannot apply.
-
-effect.py and names.py only warn about the operator's objects.
-"""
+"""Checks that stop a build: for missing parts, misplaced secrets, and changes that a running cluster cannot apply."""

@@ -26,8 +26,8 @@ from nodebake.builder.render import kinds, objects, operator_objects
 from nodebake.builder.sources.components import versions_of
 from nodebake.builder.util import text_files
 from nodebake.builder.util.errors import BakeError, BakeErrors, Location
-from nodebake.protocol.data_disks import SERVICE_FOLDERS
-from nodebake.protocol.facts import FIXED, Facts, Topic, is_denied, natural_order, removed_kubelets
+from nodebake.protocol.machine.data_disks import SERVICE_FOLDERS
+from nodebake.protocol.updates.facts import FIXED, Facts, Topic, is_denied, natural_order, removed_kubelets
 from nodebake.protocol.versions import distance, minor
 
 PROCEDURES: Final = '"Changing a running cluster" in recipes/docs/cluster-file.md'

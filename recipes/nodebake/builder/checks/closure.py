@@ -20,8 +20,8 @@ from nodebake.builder.model.files import File, Image, folders_of
 from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.sources.debian.runtime import PYTHON
 from nodebake.builder.util.errors import BakeError, BakeErrors
-from nodebake.protocol import image_catalog
-from nodebake.protocol.image_names import containerd_names
+from nodebake.protocol.images import image_catalog
+from nodebake.protocol.images.image_names import containerd_names
 from nodebake.protocol.paths import DECLARED_VOLUMES
 
 MACHINES: dict[Arch, int] = {"amd64": 62, "arm64": 183}  # ELF's e_machine

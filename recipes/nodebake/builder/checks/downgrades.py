@@ -7,7 +7,7 @@ from debian.debian_support import Version
 
 from nodebake.builder.model.history import History
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol.facts import Facts, Topic
+from nodebake.protocol.updates.facts import Facts, Topic
 
 _EXAMPLES = 5
 

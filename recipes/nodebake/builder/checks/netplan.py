@@ -13,7 +13,7 @@ from nodebake.builder.sources.debian.tools import Tools
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.util import portable_yaml
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol.netplan import KINDS
+from nodebake.protocol.machine.netplan import KINDS
 
 _BYTE = rb"(25[0-5]|2[0-4]\d|1\d\d|[1-9]?\d)"
 _VALID_ADDRESS = re.compile(rb'(?i)"(?!0\.)(%b\.){3}%b(?=["/])|"([0-9a-f]{2}:){5}[0-9a-f]{2}"' % (_BYTE, _BYTE))

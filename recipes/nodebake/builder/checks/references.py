@@ -13,14 +13,15 @@ from pathlib import Path
 
 import yaml
 
-from nodebake.builder.checks import named_images, shell
+from nodebake.builder.checks import shell
 from nodebake.builder.checks.machine_files import syntax
+from nodebake.builder.checks.objects import named_images
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.files import FROM_CLUSTER_FILE, USERS, File
 from nodebake.builder.render import kinds
 from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.util.portable_yaml import LOADER
-from nodebake.protocol.image_names import containerd_name
+from nodebake.protocol.images.image_names import containerd_name
 
 SYSTEM = Path(__file__).with_name("system.yaml")
 

@@ -11,8 +11,9 @@ from nodebake.builder.model import kubernetes
 from nodebake.builder.model.cluster import ROLE_LABEL, AddressRange, Endpoint
 from nodebake.builder.model.files import USERS
 from nodebake.builder.util.portable_yaml import AmbiguousScalar
-from nodebake.protocol import image_names, intervals
-from nodebake.protocol.data_disks import SERVICE_FOLDERS
+from nodebake.protocol.backups import intervals
+from nodebake.protocol.images import image_names
+from nodebake.protocol.machine.data_disks import SERVICE_FOLDERS
 
 _NEEDS_IPV4: Final = "Use IPv4 here: IPv6-only clusters are not supported. To add IPv6, see recipes/docs/networks.md."
 # Accounts and groups of Debian (base-passwd, systemd, openssh, cloud images). Nobody may take over an account, and

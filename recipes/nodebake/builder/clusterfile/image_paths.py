@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from nodebake.builder.util import folders
-from nodebake.protocol import file_kinds, untrusted
-from nodebake.protocol.image_files import is_image_directory
+from nodebake.protocol import untrusted
+from nodebake.protocol.images import file_kinds
+from nodebake.protocol.images.image_files import is_image_directory
 
 _ARCHIVE_SUFFIX: Final = re.compile(r"\.(tar|tar\.(gz|bz2|xz|zstd?)|tgz|tbz2?|txz|tzst|oci)$", re.IGNORECASE)
 _PEEKED_MEMBERS: Final = 3  # index.json and manifest.json may come first, and other archives have those names too

@@ -14,7 +14,7 @@ from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.progress import abbreviate
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
-from nodebake.protocol.image_files import is_image_directory
+from nodebake.protocol.images.image_files import is_image_directory
 
 
 class Files(NamedTuple):

@@ -8,7 +8,7 @@ from nodebake.builder.clusterfile.reachability import Machine, first_of_each_ent
 from nodebake.builder.clusterfile.schema import ClusterFile, Ipv6Networking, NodeEntry, Pool
 from nodebake.builder.model.cluster import NodeIpv6
 from nodebake.builder.model.findings import Finding, Loc
-from nodebake.protocol import netplan
+from nodebake.protocol.machine import netplan
 
 _NODE_PREFIX: Final = 64  # kube-controller-manager's default for the pod subnet of each node
 _MIN_VXLAN_MTU: Final = 1280 + 70  # IPv6's minimum, and the tunnel's headers

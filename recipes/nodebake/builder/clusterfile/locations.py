@@ -18,7 +18,7 @@ from nodebake.builder.model.findings import Loc
 from nodebake.builder.util import text_files
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.portable_yaml import LOADER, resolve
-from nodebake.protocol.kubeyaml import MAX_KEY_LENGTH
+from nodebake.protocol.kubernetes.kubeyaml import MAX_KEY_LENGTH
 
 MAX_DEPTH: Final = 20  # bounds the recursion
 MAX_BYTES: Final = 8 * text_files.MIB

@@ -8,8 +8,8 @@ from typing import Final
 from nodebake.builder.clusterfile.fields import Malformed, quantity
 from nodebake.builder.model.machine import UNIT_FOLDER
 from nodebake.builder.util.portable_yaml import AmbiguousScalar
-from nodebake.protocol.installer_settings import SMALLEST_DISK
-from nodebake.protocol.quantities import to_bytes
+from nodebake.protocol.artifacts.installer_settings import SMALLEST_DISK
+from nodebake.protocol.kubernetes.quantities import to_bytes
 
 # The rest of the file system belongs to the operating system, which may be read-only.
 _FOLDERS: Final = ("/etc/", "/opt/", "/usr/local/", "/var/lib/kubelet/seccomp/")

@@ -15,7 +15,7 @@ from nodebake.builder.util import certificate_files, machine_content
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.protocol import paths
-from nodebake.protocol.installer_settings import DiskRule, is_persistent
+from nodebake.protocol.artifacts.installer_settings import DiskRule, is_persistent
 
 MAX_BYTES: Final = 1 << 20  # of all files of a machine. Each machine has its own copy in an update bundle.
 MAX_TOTAL_BYTES: Final = 64 << 20  # of all these copies. A control plane that catches up reads at most 256 MiB.

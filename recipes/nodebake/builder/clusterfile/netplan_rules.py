@@ -12,7 +12,7 @@ from nodebake.builder.model.cluster import DEFAULT_CARD, Network
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.settings import merge
 from nodebake.builder.util.portable_yaml import AmbiguousScalar
-from nodebake.protocol import netplan
+from nodebake.protocol.machine import netplan
 
 # The settings of a device that Nodebake reads before netplan has checked them
 _TYPES: Final = {"addresses": list, "interfaces": list, "routes": list, "match": dict, "nameservers": dict, "mtu": int}

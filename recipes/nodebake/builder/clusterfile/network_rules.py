@@ -9,7 +9,7 @@ from nodebake.builder.clusterfile.reachability import Machine
 from nodebake.builder.clusterfile.schema import ClusterFile, ExtraNetwork, NodeEntry, Pool, RouteEntry
 from nodebake.builder.model.cluster import DEFAULT_CARD, Address, Link, Network, Node, Route
 from nodebake.builder.model.findings import Finding, Loc
-from nodebake.protocol import netplan
+from nodebake.protocol.machine import netplan
 
 
 def first_device(spec: ClusterFile, entry: NodeEntry | Pool, config: Mapping[str, Any]) -> tuple[str, tuple[Link, ...]]:

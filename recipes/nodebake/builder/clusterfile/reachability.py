@@ -14,7 +14,7 @@ from nodebake.builder.clusterfile.schema import ClusterFile, NodeEntry, Pool
 from nodebake.builder.model.cluster import Node
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.util.warning_kinds import Kind
-from nodebake.protocol import netplan
+from nodebake.protocol.machine import netplan
 
 Host = IPv4Address | str
 LOCALHOST: Final = "localhost"  # resolved without a name server

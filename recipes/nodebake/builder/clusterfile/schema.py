@@ -45,7 +45,7 @@ from nodebake.builder.model.lifetimes import Lifetimes
 from nodebake.builder.model.versions import SERIES
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.portable_yaml import AmbiguousScalar
-from nodebake.protocol import intervals
+from nodebake.protocol.backups import intervals
 
 API_VERSION: Final = "nodebake/v1"
 MAX_WORKERS: Final = 5000  # what Kubernetes is tested with

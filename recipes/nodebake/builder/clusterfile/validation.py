@@ -73,7 +73,7 @@ from nodebake.builder.util import certificate_files, links, text_files
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning, has_known_kind, similar_name
-from nodebake.protocol.image_names import server_of
+from nodebake.protocol.images.image_names import server_of
 
 CONTROL_PLANE_TAINT: Final = "node-role.kubernetes.io/control-plane=:NoSchedule"
 MAX_ETCD: Final = 7

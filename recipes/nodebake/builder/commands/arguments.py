@@ -21,12 +21,12 @@ from nodebake.builder.site import lock_file, ownership, site_version
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.paths import BUILD
 from nodebake.builder.site.shared_cache import DOWNLOADS, link_shared_cache
-from nodebake.builder.sources import known_hosts
 from nodebake.builder.sources.binaries import with_sources
 from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.http import known_hosts
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import for_this_terminal
-from nodebake.protocol.generation import Generation
+from nodebake.protocol.updates.generation import Generation
 
 
 @dataclass

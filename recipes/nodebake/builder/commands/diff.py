@@ -18,8 +18,10 @@ from nodebake.builder.site.outline import IMAGE, OBJECT, RELEASE, SYSTEM, UNBUIL
 from nodebake.builder.tasks.nodefiles import chart_packages
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import abbreviate
-from nodebake.protocol import facts, paths, restarts
-from nodebake.protocol.ancestry import Head
+from nodebake.protocol import paths
+from nodebake.protocol.machine import restarts
+from nodebake.protocol.updates import facts
+from nodebake.protocol.updates.ancestry import Head
 
 _ONLY_LOCKED = "This applies to `doit update os=locked`. Debian's updates are unknown without a download."
 

@@ -8,9 +8,10 @@ from pathlib import Path
 
 from nodebake.builder.addons import HELM
 from nodebake.builder.artifacts.operating_system import image as system_image
-from nodebake.builder.checks import advisories, named_images
+from nodebake.builder.checks import advisories
 from nodebake.builder.checks.machine_files import added, containerd
-from nodebake.builder.checks.notes import Notes
+from nodebake.builder.checks.objects import named_images
+from nodebake.builder.checks.trial_install.notes import Notes
 from nodebake.builder.formats import split
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.site import secret_files
@@ -28,8 +29,8 @@ from nodebake.builder.tasks.steps.sources import Binaries
 from nodebake.builder.util.errors import BakeError, BakeErrors, os_errors
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.builder.util.statefile import StateFile
-from nodebake.protocol import pieces
-from nodebake.protocol.manifest import Part
+from nodebake.protocol.artifacts import pieces
+from nodebake.protocol.artifacts.manifest import Part
 
 _CHECKERS = ("kubernetes", "etcd")  # the build host runs these components to check settings and objects
 _CARRIERS = "carriers"  # section of an export's record: SHA-256 (hex) of a file -> the export that carried the file

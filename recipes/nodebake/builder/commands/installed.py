@@ -12,9 +12,9 @@ from nodebake.builder.model.history import History
 from nodebake.builder.site import receipts
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError, printable
-from nodebake.protocol import deadlines
-from nodebake.protocol.receipt import Receipt
 from nodebake.protocol.tables import table
+from nodebake.protocol.updates import deadlines
+from nodebake.protocol.updates.receipt import Receipt
 
 _HEAD = ("SITE", "BUILT", "INSTALLED", "AGE", "HEALTH", "BACKUP", "EXPIRES")
 _EXPIRING = {deadlines.UPDATE: "certs", deadlines.ROTATE: "CAs"}

@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from nodebake.builder.checks import prerequisites
+from nodebake.builder.checks.objects import prerequisites
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.commands import installed, report, sites
 from nodebake.builder.commands.arguments import command_line
@@ -25,7 +25,7 @@ from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError, BakeErrors, single_errors
 from nodebake.builder.util.progress import warning_line
 from nodebake.builder.util.warnings import WarningLog
-from nodebake.protocol.rotation import CA, KINDS
+from nodebake.protocol.updates.rotation import CA, KINDS
 
 
 def info(build: Build, names: Sequence[str]) -> Result:

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from nodebake.builder.checks import named_images
+from nodebake.builder.checks.objects import named_images
 from nodebake.builder.clusterfile.fields import Malformed
 from nodebake.builder.clusterfile.manifest_folders import manifests_in
 from nodebake.builder.commands import graph
@@ -35,8 +35,8 @@ from nodebake.builder.util.errors import BakeError, BakeErrors, printable
 from nodebake.builder.util.installation import PROJECT
 from nodebake.builder.util.interrupts import safe_interrupts
 from nodebake.builder.util.warning_kinds import Kind
-from nodebake.protocol.facts import built_with
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.facts import built_with
 from nodebake.protocol.versions import NODEBAKE_VERSION, distance
 
 TIMEOUT_S = 600

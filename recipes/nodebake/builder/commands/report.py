@@ -33,9 +33,9 @@ from nodebake.builder.tasks.steps.boot_media import BootMedia
 from nodebake.builder.util.errors import printable
 from nodebake.builder.util.installation import with_installed_paths
 from nodebake.builder.util.progress import abbreviate, amount, warning_line
-from nodebake.protocol.rotation import CA, WORKER_FILES
 from nodebake.protocol.tables import table
-from nodebake.protocol.update_round import BLOBS
+from nodebake.protocol.updates.rotation import CA, WORKER_FILES
+from nodebake.protocol.updates.update_round import BLOBS
 
 _REVOKE_AN_ISO = "recipes/docs/revoke-access.md"
 ROWS = 24  # machines in the largest table; a longer list is cut to half of this

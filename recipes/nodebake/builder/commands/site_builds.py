@@ -23,8 +23,8 @@ from nodebake.builder.util.atomic import full_disk_errors
 from nodebake.builder.util.background import Background
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.workers import CORES
-from nodebake.protocol.facts import natural_order
 from nodebake.protocol.tables import table
+from nodebake.protocol.updates.facts import natural_order
 
 _CHECKS = {"_store", "_stops", "_check", "_settings", "_netplan", "_files"}
 SHARED_TASKS = _CHECKS | {"_debian", "binaries", "packages", "charts", "images", "os", "schema"}

@@ -12,7 +12,7 @@ from nodebake.builder.site import history, ownership
 from nodebake.builder.site.context import Build, SharedWork
 from nodebake.builder.util.errors import BakeError, BakeErrors, single_errors
 from nodebake.builder.util.progress import abbreviate
-from nodebake.protocol.facts import natural_order
+from nodebake.protocol.updates.facts import natural_order
 
 # These describe the keys or the history of one cluster. For other clusters, they would be wrong or skip a check.
 _ARGUMENTS_OF_ONE_SITE = ("secrets", "since", "after", "round")

@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nodebake.builder.artifacts import node as node_recipe
-from nodebake.builder.checks import advisories, netplan, prerequisites, settings
+from nodebake.builder.checks import advisories, netplan, settings
 from nodebake.builder.checks.machine_files import added, containerd, debian
+from nodebake.builder.checks.objects import prerequisites
 from nodebake.builder.commands.result import Result
 from nodebake.builder.formats import helm
 from nodebake.builder.render import objects

@@ -8,9 +8,9 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError, os_errors
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.progress import abbreviate
-from nodebake.protocol import pieces
-from nodebake.protocol.generation import Generation
-from nodebake.protocol.update_round import BLOBS
+from nodebake.protocol.artifacts import pieces
+from nodebake.protocol.updates.generation import Generation
+from nodebake.protocol.updates.update_round import BLOBS
 
 
 class Verifier:

@@ -26,7 +26,7 @@ from nodebake.builder.credentials.store import Secrets
 from nodebake.builder.model.cluster import Cluster, Node, PublicCertificate
 from nodebake.builder.model.files import File
 from nodebake.protocol import paths
-from nodebake.protocol.rotation import SERVICE_ACCOUNT
+from nodebake.protocol.updates.rotation import SERVICE_ACCOUNT
 
 _OWN_API_SERVER = "https://127.0.0.1:6443"
 _ADMIN = next(spec for spec in PROFILES if spec.holder == "build-host")

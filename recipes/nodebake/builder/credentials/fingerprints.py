@@ -5,8 +5,8 @@ import hmac
 from nodebake.builder.credentials.profiles import WORKERS, admin_owner, owner_word
 from nodebake.builder.credentials.store import Secrets
 from nodebake.builder.model.cluster import Cluster
-from nodebake.protocol.facts import Facts, Topic
-from nodebake.protocol.rotation import BACKUP, CA, ENCRYPTION, SERVICE_ACCOUNT, WORKER_FILES
+from nodebake.protocol.updates.facts import Facts, Topic
+from nodebake.protocol.updates.rotation import BACKUP, CA, ENCRYPTION, SERVICE_ACCOUNT, WORKER_FILES
 
 
 def of(cluster: Cluster, secrets: Secrets) -> Facts:

@@ -14,7 +14,7 @@ from nodebake.builder.addons.metrics.objects import METRICS_HOST, METRICS_PKI
 from nodebake.builder.model.cluster import Cluster, Node, Role
 from nodebake.protocol import paths
 from nodebake.protocol.administrators import ADMIN_USER
-from nodebake.protocol.daemons import REGISTRY_SERVICE
+from nodebake.protocol.machine.daemons import REGISTRY_SERVICE
 
 Authority = Literal["kubernetes", "kubelet-serving", "etcd", "front-proxy"]
 Holder = Literal["control-plane", "worker", "load-balancer", "etcd", "etcd-member", "without-kubelet", "build-host"]

@@ -17,7 +17,7 @@ from dataclasses import replace
 
 from nodebake.builder.credentials.store import Secrets
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol.rotation import RotationStep
+from nodebake.protocol.updates.rotation import RotationStep
 
 
 def rounds(secrets: Secrets) -> list[Secrets]:

@@ -9,7 +9,7 @@ from functools import partial
 from nodebake.builder.credentials import pki
 from nodebake.builder.credentials.profiles import AUTHORITIES, BACKDATED, KeyPair
 from nodebake.builder.model.cluster import Cluster, KeyType
-from nodebake.protocol.rotation import CA, ENCRYPTION, KINDS, SERVICE_ACCOUNT
+from nodebake.protocol.updates.rotation import CA, ENCRYPTION, KINDS, SERVICE_ACCOUNT
 
 
 def first(cluster: Cluster, now: datetime) -> dict[str, bytes]:

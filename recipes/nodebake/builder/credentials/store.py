@@ -79,8 +79,8 @@ from nodebake.builder.credentials.store_key import Key
 from nodebake.builder.model.cluster import Cluster, PublicCertificate
 from nodebake.builder.util.errors import BakeError, os_errors
 from nodebake.protocol.administrators import ADMIN_USER
-from nodebake.protocol.manifest import Manifest, fingerprint_of
-from nodebake.protocol.rotation import BACKUP, CA, ENCRYPTION, SERVICE_ACCOUNT, WORKER_FILES, Keys
+from nodebake.protocol.artifacts.manifest import Manifest, fingerprint_of
+from nodebake.protocol.updates.rotation import BACKUP, CA, ENCRYPTION, SERVICE_ACCOUNT, WORKER_FILES, Keys
 
 _BACKUP = "backup.key"
 _RETIRED_BACKUP = "backup-retired.key"

@@ -1,4 +1,4 @@
-"""Write an archive with a manifest and its parts. protocol/archive.py describes the format."""
+"""Write an archive with a manifest and its parts. protocol/artifacts/archive.py describes the format."""
 
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from nodebake.builder.util import assembly
-from nodebake.protocol.archive import END, header, padding
-from nodebake.protocol.manifest import FILE_NAME, Part
+from nodebake.protocol.artifacts.archive import END, header, padding
+from nodebake.protocol.artifacts.manifest import FILE_NAME, Part
 
 
 class Blob(NamedTuple):

@@ -14,7 +14,7 @@ from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.portable_yaml import LOADER
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
-from nodebake.protocol.kubeyaml import Malformed, Parsed, parse
+from nodebake.protocol.kubernetes.kubeyaml import Malformed, Parsed, parse
 
 
 @dataclass(frozen=True, slots=True)

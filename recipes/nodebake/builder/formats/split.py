@@ -1,4 +1,4 @@
-"""Write a file whole, or in the pieces that protocol/pieces.py reads."""
+"""Write a file whole, or in the pieces that protocol/artifacts/pieces.py reads."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -7,7 +7,7 @@ from pathlib import Path
 from nodebake.builder.util import atomic, filecopy
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import amount
-from nodebake.protocol.pieces import ANY_SUFFIX, MAX_PIECES, is_piece, piece
+from nodebake.protocol.artifacts.pieces import ANY_SUFFIX, MAX_PIECES, is_piece, piece
 
 
 def existing(*targets: Path) -> list[Path]:

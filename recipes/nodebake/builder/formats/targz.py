@@ -22,9 +22,9 @@ from nodebake.builder.util.errors import BakeError, os_errors
 from nodebake.builder.util.hashing import known_sha256
 from nodebake.builder.util.progress import Advance
 from nodebake.builder.util.workers import CORES
-from nodebake.protocol.archive import END, padding
-from nodebake.protocol.image_archive import parts_at
-from nodebake.protocol.image_files import Span
+from nodebake.protocol.artifacts.archive import END, padding
+from nodebake.protocol.images.image_archive import parts_at
+from nodebake.protocol.images.image_files import Span
 
 BLOCK = 4 << 20  # bytes of tar in each gzip member; another value would change the bytes of every artifact
 LEVEL = 1

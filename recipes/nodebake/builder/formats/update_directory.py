@@ -14,10 +14,10 @@ from nodebake.builder.util import atomic, filecopy
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import remember, sha256_of
 from nodebake.builder.util.progress import Advance, amount
-from nodebake.protocol.archive import BadPartError, read_manifest
-from nodebake.protocol.manifest import Part
-from nodebake.protocol.pieces import MAX_PIECES
-from nodebake.protocol.update_round import BLOBS
+from nodebake.protocol.artifacts.archive import BadPartError, read_manifest
+from nodebake.protocol.artifacts.manifest import Part
+from nodebake.protocol.artifacts.pieces import MAX_PIECES
+from nodebake.protocol.updates.update_round import BLOBS
 
 _intact: dict[tuple[int, ...], str] = {}  # _identity() -> SHA-256 (hex) of the blobs that this run has written or read
 

@@ -8,8 +8,8 @@ from pathlib import Path
 from nodebake.builder.formats.iso import EFI_IMAGE
 from nodebake.builder.lab import host
 from nodebake.protocol import os_image
-from nodebake.protocol.installer_settings import ARCHIVE
-from nodebake.protocol.media import CLOUD_INIT_DOCUMENTS, TARBALL
+from nodebake.protocol.artifacts.installer_settings import ARCHIVE
+from nodebake.protocol.artifacts.media import CLOUD_INIT_DOCUMENTS, TARBALL
 
 _BOOT_FILES = (*os_image.SLOT_FILES, EFI_IMAGE, ARCHIVE, "EFI", "grub.cfg")
 

@@ -10,9 +10,9 @@ import tempfile
 from pathlib import Path
 
 from nodebake.builder.util.errors import printable
-from nodebake.protocol import image_names
-from nodebake.protocol.image_archive import ArchivedImage, Omission, media_type_of, read_archive
-from nodebake.protocol.image_files import INDEX
+from nodebake.protocol.images import image_names
+from nodebake.protocol.images.image_archive import ArchivedImage, Omission, media_type_of, read_archive
+from nodebake.protocol.images.image_files import INDEX
 from nodebake.protocol.types import Json
 from nodebake.protocol.untrusted import InvalidArchive
 

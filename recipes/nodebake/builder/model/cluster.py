@@ -20,9 +20,10 @@ from nodebake.builder.model.machine import MachineSettings
 from nodebake.builder.model.settings import Settings
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.warnings import BakeWarning
-from nodebake.protocol import intervals, netplan
-from nodebake.protocol.facts import ranges
-from nodebake.protocol.installer_settings import DiskRule
+from nodebake.protocol.artifacts.installer_settings import DiskRule
+from nodebake.protocol.backups import intervals
+from nodebake.protocol.machine import netplan
+from nodebake.protocol.updates.facts import ranges
 
 Arch = Literal["amd64", "arm64"]
 Role = Literal["control-plane", "worker", "etcd", "load-balancer"]

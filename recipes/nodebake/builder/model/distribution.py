@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from nodebake.builder.model import sizing
 from nodebake.builder.model.cluster import Cluster, Node
-from nodebake.protocol.daemons import CONTENT_PORT
+from nodebake.protocol.machine.daemons import CONTENT_PORT
 
 
 @dataclass(frozen=True, slots=True)

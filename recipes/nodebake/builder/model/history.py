@@ -7,9 +7,9 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
-from nodebake.protocol.facts import REVOKED, Facts, Topic, reissued, revoked_after
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.receipt import Receipt
+from nodebake.protocol.updates.facts import REVOKED, Facts, Topic, reissued, revoked_after
+from nodebake.protocol.updates.generation import Generation, Lineage
+from nodebake.protocol.updates.receipt import Receipt
 
 Difference = Mapping[str, Mapping[str, str | None]]  # like Facts; None removes a name
 ID_DIGITS = 12  # few enough to type. Only the holder of the signing key could search for a collision

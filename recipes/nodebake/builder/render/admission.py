@@ -19,9 +19,9 @@ from nodebake.builder.model.resources import labelled, resource
 from nodebake.builder.render.overlays import OVERLAYS
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.portable_yaml import LOADER
-from nodebake.protocol.helm_records import POLICY, REVISION_LABEL
-from nodebake.protocol.parts import ACCESS, TAINT_KEYS, TAINTED_NODES, fill_placement
-from nodebake.protocol.rollout import PROBE_LABEL
+from nodebake.protocol.artifacts.parts import ACCESS, TAINT_KEYS, TAINTED_NODES, fill_placement
+from nodebake.protocol.kubernetes.helm_records import POLICY, REVISION_LABEL
+from nodebake.protocol.updates.rollout import PROBE_LABEL
 
 GROUP = "admissionregistration.k8s.io"
 TOO_MANY_REQUESTS = "nodebake-too-many-csrs"
@@ -90,7 +90,7 @@ def _helm_record_names() -> list[Object]:
 def request_quota() -> list[Object]:
     """Return the policy that rejects new certificate requests from machines that already have too many.
 
-    nodebake-controller writes these machines into the policy's only variable (agent/controller/quotas.py).
+    nodebake-controller writes these machines into the policy's only variable (agent/controller/nodes/quotas.py).
     """
     requests = _rule("certificates.k8s.io", "certificatesigningrequests podcertificaterequests", "CREATE")
     return _quota(

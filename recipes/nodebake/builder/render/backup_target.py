@@ -3,7 +3,8 @@
 from nodebake.builder.credentials.registry_login import credentials
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.builder.model.files import File
-from nodebake.protocol import paths, rclone
+from nodebake.protocol import paths
+from nodebake.protocol.backups import rclone
 
 
 def configuration(target: BackupTarget) -> File:

@@ -10,7 +10,7 @@ from nodebake.builder.model.cluster import User
 from nodebake.builder.model.files import FROM_CLUSTER_FILE, File
 from nodebake.builder.model.machine import DataDisk, MachineSettings, OperatorFile
 from nodebake.protocol import paths
-from nodebake.protocol.data_disks import mount_unit
+from nodebake.protocol.machine.data_disks import mount_unit
 
 # The kubelet's certificates stay on the boot disk, so that the machine can lose the kubelet's disk and remain a node.
 _PKI_FOLDER = "/var/lib/nodebake/kubelet-pki"

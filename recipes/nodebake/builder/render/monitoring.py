@@ -7,8 +7,8 @@ from typing import get_args
 from nodebake.builder.model.cluster import Cluster, Node, Role
 from nodebake.builder.model.resources import ADDON_LABEL, resource
 from nodebake.builder.util.compact_json import Object
-from nodebake.protocol.daemons import METRICS_PORT
-from nodebake.protocol.parts import KUBELET_CA
+from nodebake.protocol.artifacts.parts import KUBELET_CA
+from nodebake.protocol.machine.daemons import METRICS_PORT
 
 
 def objects(cluster: Cluster, authority: bytes, others: Sequence[Object]) -> list[Object]:

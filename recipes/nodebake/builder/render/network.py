@@ -7,7 +7,8 @@ from typing import Any
 
 from nodebake.builder.model.cluster import Cluster, Link, Network, Node
 from nodebake.builder.model.files import FROM_CLUSTER_FILE, File
-from nodebake.protocol import netplan, paths
+from nodebake.protocol import paths
+from nodebake.protocol.machine import netplan
 
 
 def configuration(cluster: Cluster, node: Node) -> dict[str, Any]:

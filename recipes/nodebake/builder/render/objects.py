@@ -18,10 +18,10 @@ from nodebake.builder.render import admission, operator_objects
 from nodebake.builder.util import portable_yaml
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.quoting import word
-from nodebake.protocol import rollout
 from nodebake.protocol.administrators import ADMIN_BINDING
-from nodebake.protocol.daemons import CONTENT_PORT, REGISTRY_SERVICE
-from nodebake.protocol.parts import ACCESS, FRONT_PROXY_CA, IDENTITY
+from nodebake.protocol.artifacts.parts import ACCESS, FRONT_PROXY_CA, IDENTITY
+from nodebake.protocol.machine.daemons import CONTENT_PORT, REGISTRY_SERVICE
+from nodebake.protocol.updates import rollout
 
 
 def rbac_objects(cluster: Cluster, admins: Iterable[str]) -> list[Object]:

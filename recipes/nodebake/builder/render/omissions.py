@@ -10,7 +10,7 @@ from nodebake.builder.render import kinds
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
-from nodebake.protocol import generated
+from nodebake.protocol.kubernetes import generated
 
 _SHOWN: Final = 20  # objects in one warning
 

@@ -1,6 +1,7 @@
 """Read the operator's Kubernetes objects (extraObjects).
 
-Only kind, name and namespace are checked here. Any other field may be malformed until checks/charts.py has passed.
+Only kind, name and namespace are checked here. Any other field may be malformed until
+checks/trial_install/charts.py has passed.
 """
 
 import hmac
@@ -18,7 +19,7 @@ from nodebake.builder.util.compact_json import Object, canonical_json
 from nodebake.builder.util.errors import BakeError, BakeErrors, single_errors
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
-from nodebake.protocol import generated
+from nodebake.protocol.kubernetes import generated
 
 _API_VERSION = re.compile(r"([a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?/)?v[a-z0-9]{1,30}")
 _KIND = re.compile(r"[A-Za-z][A-Za-z0-9]{0,62}")

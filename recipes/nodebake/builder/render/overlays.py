@@ -34,8 +34,8 @@ from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.installation import PACKAGE, PROJECT
 from nodebake.builder.util.portable_yaml import LOADER
 from nodebake.builder.util.quoting import env_value, quoted, unit_argument, word
-from nodebake.protocol.facts import natural_order
 from nodebake.protocol.paths import SITE_PROXY_CONFIG
+from nodebake.protocol.updates.facts import natural_order
 
 OVERLAYS = PROJECT / "overlays"
 PER_NODE = "per-node"  # the only tree whose templates can use `node`
@@ -214,7 +214,7 @@ def settings(cluster: Cluster, role: Role, image: Mapping[str, str]) -> list[Fil
 def agent_modules() -> list[Path]:
     """Return the paths of the agent's modules, sorted. They include the kubectl plug-in, whose pod the agent uses."""
     at_the_top = [PACKAGE / "__init__.py", PACKAGE / "kubectl_plugin.py"]  # a wheel also has dodo.py there
-    return sorted([*at_the_top, *AGENT.rglob("*.py"), *PACKAGE.glob("protocol/*.py")])
+    return sorted([*at_the_top, *AGENT.rglob("*.py"), *PACKAGE.glob("protocol/**/*.py")])
 
 
 def node_files(

@@ -1,4 +1,7 @@
-"""Write the files that tell a machine what belongs to its settings and to its identity (see protocol/parts.py)."""
+"""Write the files that tell a machine what belongs to its settings and to its identity.
+
+protocol/artifacts/parts.py describes both parts.
+"""
 
 import hashlib
 import json
@@ -9,7 +12,7 @@ from nodebake.builder.model.files import File
 from nodebake.builder.model.settings import Settings, leaves
 from nodebake.builder.render import overlays, registries
 from nodebake.protocol import paths
-from nodebake.protocol.parts import PartDescription
+from nodebake.protocol.artifacts.parts import PartDescription
 
 # Tree -> its key in the cluster file, its unit, and its addresses. The unit and the addresses only work together.
 _API_FRONTENDS = {

@@ -12,8 +12,8 @@ from nodebake.builder.model.files import File
 from nodebake.builder.util.compact_json import canonical_json
 from nodebake.builder.util.quoting import quoted
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import CONTENT_PORT
-from nodebake.protocol.image_names import server_of
+from nodebake.protocol.images.image_names import server_of
+from nodebake.protocol.machine.daemons import CONTENT_PORT
 
 _CERTS = "/etc/containerd/certs.d"
 _DEFAULT_HOSTS = f"{_CERTS}/_default/hosts.toml"

@@ -13,7 +13,7 @@ from nodebake.builder.credentials.profiles import AUTHORITIES, admin_owner, expi
 from nodebake.builder.credentials.store import Secrets
 from nodebake.builder.model.cluster import Cluster, Node, join_ranges
 from nodebake.builder.report.machines import grouped
-from nodebake.protocol.deadlines import ROTATE, UPDATE, Deadline
+from nodebake.protocol.updates.deadlines import ROTATE, UPDATE, Deadline
 
 _MAX_TICKS = 6  # more years overlap on a phone
 

@@ -13,9 +13,9 @@ from nodebake.builder import addons
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.render.overlays import trees_of
 from nodebake.builder.report.machines import ROLES, address_runs, by_role, grouped, without_denied
-from nodebake.protocol import ports
-from nodebake.protocol.image_names import server_of
-from nodebake.protocol.ports import Port
+from nodebake.protocol.images.image_names import server_of
+from nodebake.protocol.machine import ports
+from nodebake.protocol.machine.ports import Port
 
 _BOTH = "TCP, UDP"
 _DNS = Port(_BOTH, 53, "DNS")

@@ -15,8 +15,8 @@ from nodebake.builder.report import components, expiry, firewall, holders, machi
 from nodebake.builder.sources.components import components_of
 from nodebake.builder.util.errors import printable
 from nodebake.builder.util.progress import abbreviate
-from nodebake.protocol import facts
-from nodebake.protocol.generation import Generation
+from nodebake.protocol.updates import facts
+from nodebake.protocol.updates.generation import Generation
 
 TEMPLATES = Path(__file__).parent / "templates"
 

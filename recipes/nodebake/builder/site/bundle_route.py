@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 from nodebake.builder.model.history import History
 from nodebake.builder.site.paths import Paths
-from nodebake.protocol import update_round
-from nodebake.protocol.archive import BadPartError, read_manifest
+from nodebake.protocol.artifacts.archive import BadPartError, read_manifest
+from nodebake.protocol.updates import update_round
 
 
 class Stage(NamedTuple):

@@ -8,8 +8,8 @@ from nodebake.builder.credentials.store import Secrets
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.history import History
 from nodebake.builder.report import expiry
-from nodebake.protocol import deadlines
-from nodebake.protocol.facts import Facts, Topic, natural_order
+from nodebake.protocol.updates import deadlines
+from nodebake.protocol.updates.facts import Facts, Topic, natural_order
 
 
 def facts(cluster: Cluster, secrets: Secrets) -> Facts:

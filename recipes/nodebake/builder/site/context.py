@@ -10,8 +10,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from nodebake.builder.checks.charts import Examination
 from nodebake.builder.checks.secret_placement import Audit
+from nodebake.builder.checks.trial_install.charts import Examination
 from nodebake.builder.credentials import rotation, store
 from nodebake.builder.credentials.profiles import owner_word
 from nodebake.builder.credentials.site_key import SiteKey, in_ci_job
@@ -26,7 +26,7 @@ from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.statefile import StateFile
-from nodebake.protocol.generation import Generation
+from nodebake.protocol.updates.generation import Generation
 
 
 @dataclass

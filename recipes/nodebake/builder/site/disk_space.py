@@ -7,8 +7,9 @@ from typing import NamedTuple
 from nodebake.builder.artifacts import payload
 from nodebake.builder.model.cluster import Arch, Node, Role
 from nodebake.builder.site.context import Build
-from nodebake.protocol import disk_layout, paths
-from nodebake.protocol.installer_settings import SMALLEST_DISK
+from nodebake.protocol import paths
+from nodebake.protocol.artifacts import disk_layout
+from nodebake.protocol.artifacts.installer_settings import SMALLEST_DISK
 
 _GIB = 1 << 30
 _SYSTEM_BYTES = 2 * _GIB  # the agent's reserve of 1 GiB, and an update's operating system and other small parts

@@ -1,4 +1,4 @@
-"""Collect the facts of a build, which the history records. recipes/nodebake/protocol/facts.py describes their form."""
+"""Collect the facts of a build, which the history records. protocol/updates/facts.py describes their form."""
 
 import json
 from collections.abc import Callable, Iterator
@@ -10,7 +10,7 @@ from nodebake.builder.artifacts import node as node_recipe
 from nodebake.builder.artifacts import payload as payload_recipe
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.artifacts.payload import NOT_BUILT
-from nodebake.builder.checks.named_images import provided_by
+from nodebake.builder.checks.objects.named_images import provided_by
 from nodebake.builder.credentials import fingerprints
 from nodebake.builder.credentials.store import Token
 from nodebake.builder.formats import helm
@@ -24,7 +24,7 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.sources import records
 from nodebake.builder.sources.charts import pinned_digest
 from nodebake.builder.sources.debian.versions import debian_versions
-from nodebake.protocol.facts import DENIED, LOGINS, NODEBAKE, PRIVATE, REQUESTED, Facts, Topic, login_ids
+from nodebake.protocol.updates.facts import DENIED, LOGINS, NODEBAKE, PRIVATE, REQUESTED, Facts, Topic, login_ids
 from nodebake.protocol.versions import NODEBAKE_VERSION
 
 # Topics that are not shown

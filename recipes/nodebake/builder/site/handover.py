@@ -24,10 +24,10 @@ from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import sha256_of_each
 from nodebake.builder.util.progress import abbreviate
+from nodebake.protocol.artifacts.manifest import MAX_BYTES, Manifest, ManifestKind, Part, parse, verify
 from nodebake.protocol.errors import InstallError
-from nodebake.protocol.manifest import MAX_BYTES, Manifest, ManifestKind, Part, parse, verify
 from nodebake.protocol.typed_json import Reader
-from nodebake.protocol.update_round import BLOBS
+from nodebake.protocol.updates.update_round import BLOBS
 
 _LAST_LIST = ("hand-over", "last list")  # section and key in Build.record_digests
 

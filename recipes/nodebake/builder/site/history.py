@@ -15,9 +15,9 @@ from nodebake.builder.site.ownership import NO_HISTORY
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
-from nodebake.protocol.facts import Facts, Topic, natural_order
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.rotation import KINDS
+from nodebake.protocol.updates.facts import Facts, Topic, natural_order
+from nodebake.protocol.updates.generation import Generation, Lineage
+from nodebake.protocol.updates.rotation import KINDS
 from nodebake.protocol.versions import distance
 
 # A topic that is not shown. Its keyed digests cover all that the other topics may leave out.

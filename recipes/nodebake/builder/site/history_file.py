@@ -23,11 +23,11 @@ from nodebake.builder.credentials import pki, store
 from nodebake.builder.model.history import History, Record
 from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError, Location, record_errors
-from nodebake.protocol.facts import natural_order
-from nodebake.protocol.generation import Generation
-from nodebake.protocol.manifest import fingerprint_of
-from nodebake.protocol.receipt import Receipt
+from nodebake.protocol.artifacts.manifest import fingerprint_of
 from nodebake.protocol.typed_json import Key, Reader
+from nodebake.protocol.updates.facts import natural_order
+from nodebake.protocol.updates.generation import Generation
+from nodebake.protocol.updates.receipt import Receipt
 
 _FORMAT = b"Nodebake history 1"  # signed too, so that no other signed document is a history
 _MERGE = (

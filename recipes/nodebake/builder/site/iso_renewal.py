@@ -18,7 +18,7 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.site.fingerprint import digest
 from nodebake.builder.sources.components import versions_of
 from nodebake.builder.sources.debian.versions import debian_versions
-from nodebake.protocol.facts import Topic
+from nodebake.protocol.updates.facts import Topic
 from nodebake.protocol.versions import NODEBAKE_VERSION, minor
 
 TOPIC = "ISO inputs"  # machine -> keyed digest

@@ -30,8 +30,8 @@ from nodebake.builder.site.outline import Listing, chart_inputs, outline
 from nodebake.builder.sources import definitions, records
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import record_errors
-from nodebake.protocol.manifest import Part
-from nodebake.protocol.payload import Payload
+from nodebake.protocol.artifacts.manifest import Part
+from nodebake.protocol.artifacts.payload import Payload
 from nodebake.protocol.typed_json import Reader
 
 _NOTES = "last build"  # a section of Build.record_digests

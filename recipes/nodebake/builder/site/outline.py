@@ -27,9 +27,10 @@ from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.sources.oci.signatures import key_id
 from nodebake.builder.util.hashing import sha256_of
-from nodebake.protocol import paths, restarts
-from nodebake.protocol.image_names import parse
-from nodebake.protocol.restarts import Content
+from nodebake.protocol import paths
+from nodebake.protocol.images.image_names import parse
+from nodebake.protocol.machine import restarts
+from nodebake.protocol.machine.restarts import Content
 
 Listing = dict[str, Content]  # path or object -> text or digest, or name of an ingredient -> its version
 OBJECT = "object "  # in a Listing, precedes the title of a Kubernetes object

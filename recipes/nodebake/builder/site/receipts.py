@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 from nodebake.builder.model.history import History
 from nodebake.builder.site.context import Build
-from nodebake.protocol import receipt as receipt_file
-from nodebake.protocol.generation import Generation
-from nodebake.protocol.receipt import Receipt
 from nodebake.protocol.typed_json import UnreadableRecord
+from nodebake.protocol.updates import receipt as receipt_file
+from nodebake.protocol.updates.generation import Generation
+from nodebake.protocol.updates.receipt import Receipt
 
 
 class Finding(NamedTuple):

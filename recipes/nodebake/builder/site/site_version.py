@@ -10,7 +10,7 @@ from nodebake.builder.site import history_file, ownership
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
-from nodebake.protocol.facts import NODEBAKE, built_with
+from nodebake.protocol.updates.facts import NODEBAKE, built_with
 from nodebake.protocol.versions import NODEBAKE_VERSION, REQUIRED_NODEBAKE, is_too_old, minor
 
 _DOWNGRADE = "nodebake"  # for accept=

@@ -15,8 +15,8 @@ from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
-from nodebake.protocol import image_archive, image_files, image_names
-from nodebake.protocol.image_archive import SAVE_AGAIN, Archive, Omission, Unnamed, read_archive
+from nodebake.protocol.images import image_archive, image_files, image_names
+from nodebake.protocol.images.image_archive import SAVE_AGAIN, Archive, Omission, Unnamed, read_archive
 from nodebake.protocol.untrusted import InvalidArchive
 
 

@@ -33,7 +33,7 @@ from nodebake.builder.sources.golang import (
     module_at,
     native_arch,
 )
-from nodebake.builder.sources.http_client import NotServed, Unreachable
+from nodebake.builder.sources.http.http_client import NotServed, Unreachable
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.util.errors import BakeError, combined
 from nodebake.builder.util.hashing import hash_file

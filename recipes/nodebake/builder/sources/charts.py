@@ -15,17 +15,17 @@ import yaml
 
 from nodebake.builder.formats import helm
 from nodebake.builder.model.cluster import OCI_SCHEME, HelmChart
-from nodebake.builder.sources import known_hosts
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.download import fetch, fetch_unpinned
-from nodebake.builder.sources.http_client import NotServed
+from nodebake.builder.sources.http import known_hosts
+from nodebake.builder.sources.http.download import fetch, fetch_unpinned
+from nodebake.builder.sources.http.http_client import NotServed
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.sources.oci import signatures
 from nodebake.builder.sources.oci.pull import MALFORMED, registry_of, violation
 from nodebake.builder.sources.oci.registry import Registry
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import untrusted
-from nodebake.protocol.image_names import containerd_name, is_valid, parse
+from nodebake.protocol.images.image_names import containerd_name, is_valid, parse
 
 _SECTION: Final = "charts"  # of the lock file: source and version -> SHA-256 in hex
 _LAYER: Final = "application/vnd.cncf.helm.chart.content.v1.tar+gzip"

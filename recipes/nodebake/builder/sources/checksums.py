@@ -5,7 +5,7 @@ from urllib.parse import urljoin
 
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import COMPONENTS, Component
-from nodebake.builder.sources.download import fetch, fetch_unpinned
+from nodebake.builder.sources.http.download import fetch, fetch_unpinned
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.util.errors import BakeError
 

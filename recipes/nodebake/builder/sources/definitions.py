@@ -13,7 +13,7 @@ from nodebake.builder.sources import golang
 from nodebake.builder.sources.binaries import MODULES, generate_module
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import Component
-from nodebake.builder.sources.download import fetch, fetch_unpinned
+from nodebake.builder.sources.http.download import fetch, fetch_unpinned
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.util.compact_json import Object, json_list
 from nodebake.builder.util.errors import BakeError

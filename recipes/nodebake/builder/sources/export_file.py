@@ -17,9 +17,9 @@ from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.util import atomic, filecopy
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
-from nodebake.protocol import pieces
-from nodebake.protocol.archive import BadPartError, header, padding, read_manifest
-from nodebake.protocol.manifest import MAX_BYTES
+from nodebake.protocol.artifacts import pieces
+from nodebake.protocol.artifacts.archive import BadPartError, header, padding, read_manifest
+from nodebake.protocol.artifacts.manifest import MAX_BYTES
 
 DOWNLOADS = "downloads/"
 CHECKSUMS = ".pieces"  # suffix of the list of an export's pieces, in the format of sha256sum

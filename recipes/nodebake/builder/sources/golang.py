@@ -17,7 +17,7 @@ from functools import cache
 from pathlib import Path
 
 from nodebake.builder.model.cluster import Arch
-from nodebake.builder.sources.http_client import Unreachable
+from nodebake.builder.sources.http.http_client import Unreachable
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.workers import CORES
 

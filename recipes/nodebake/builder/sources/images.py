@@ -10,12 +10,13 @@ from typing import Any
 from nodebake.builder import addons
 from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Source
 from nodebake.builder.model.files import Fetched, File, Image, NamedImage, Origin
-from nodebake.builder.sources import archive_images, folder_images, known_hosts, releases
+from nodebake.builder.sources import archive_images, folder_images, releases
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import Component, components_of
 from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.debian.packages import Request
-from nodebake.builder.sources.http_client import NotServed, Unreachable
+from nodebake.builder.sources.http import known_hosts
+from nodebake.builder.sources.http.http_client import NotServed, Unreachable
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.sources.oci import assemble, signatures
 from nodebake.builder.sources.oci.pull import (
@@ -30,8 +31,8 @@ from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.progress import abbreviate
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
-from nodebake.protocol.image_archive import Omission
-from nodebake.protocol.image_names import containerd_name, containerd_names, near_misses, parse
+from nodebake.protocol.images.image_archive import Omission
+from nodebake.protocol.images.image_names import containerd_name, containerd_names, near_misses, parse
 
 OURS = "nodebake.local"  # registry name of the images that are built on the build host; no such registry exists
 SECTION = "images"  # section of the lock file that holds the source of the pause image

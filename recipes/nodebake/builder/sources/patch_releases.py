@@ -11,7 +11,7 @@ from nodebake.builder.model.versions import numbers
 from nodebake.builder.sources import binaries, checksums, golang
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import Component
-from nodebake.builder.sources.http_client import NotServed
+from nodebake.builder.sources.http.http_client import NotServed
 from nodebake.builder.sources.oci.pull import find_index
 
 _MAX_MISSING = 3  # versions in a row; projects sometimes skip a number, or withdraw a release

@@ -13,15 +13,15 @@ from nodebake.builder.sources import checksums
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.cache import Cache
 from nodebake.builder.sources.components import COMPONENTS, Component, load_components
-from nodebake.builder.sources.download import fetch, locate
-from nodebake.builder.sources.http_client import HttpClient, NotServed, TemporaryError, Unreachable
+from nodebake.builder.sources.http.download import fetch, locate
+from nodebake.builder.sources.http.http_client import HttpClient, NotServed, TemporaryError, Unreachable
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.sources.oci.pull import Blob, ImageParts, find_index, pull_image
 from nodebake.builder.sources.unpack import unpack
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
-from nodebake.protocol.image_names import parse, server_of
+from nodebake.protocol.images.image_names import parse, server_of
 
 _NO_RELEASE_HOST = BakeWarning(
     Kind.NO_RELEASE_HOST,

@@ -22,7 +22,7 @@ from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import abbreviate
-from nodebake.protocol.facts import Topic
+from nodebake.protocol.updates.facts import Topic
 
 
 def lock_debian_versions(build: Build, is_update: bool = False) -> None:

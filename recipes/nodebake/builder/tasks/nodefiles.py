@@ -20,8 +20,8 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.sources import charts, definitions, records
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol.facts import Facts
-from nodebake.protocol.generation import Lineage
+from nodebake.protocol.updates.facts import Facts
+from nodebake.protocol.updates.generation import Lineage
 
 
 def render(

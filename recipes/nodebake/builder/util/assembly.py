@@ -16,8 +16,8 @@ from typing import IO, NamedTuple
 from nodebake.builder.util import filecopy, hashing
 from nodebake.builder.util.atomic import atomic_write
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol.image_archive import parts_at
-from nodebake.protocol.image_files import Span
+from nodebake.protocol.images.image_archive import parts_at
+from nodebake.protocol.images.image_files import Span
 
 _HASHED_AT_ONCE = 256 << 10  # bytes; they stay in the processor's cache
 

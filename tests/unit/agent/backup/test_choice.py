@@ -9,7 +9,7 @@ import pytest
 from nodebake.agent.backup import downtime
 from nodebake.agent.cli import restore_claim
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.rollout import RolloutState
+from nodebake.protocol.updates.rollout import RolloutState
 from tests.support.coordinator import STARTED
 from tests.support.generations import target_after
 from tests.support.restore_site import KINDS, MB, NOON, Site

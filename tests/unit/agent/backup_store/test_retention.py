@@ -8,7 +8,7 @@ from unittest.mock import Mock
 from nodebake.agent.backup_store.index import Entry, Moment
 from nodebake.agent.backup_store.repository import Copy, Key, last_good
 from nodebake.agent.backup_store.retention import expired, remaining
-from nodebake.protocol.claims import Kind
+from nodebake.protocol.backups.claims import Kind
 
 START = datetime(2027, 1, 4, tzinfo=UTC)
 REPOSITORY = Key("key").of_claim(Mock(), "uid")

@@ -13,14 +13,15 @@ from nodebake.agent.cli import cluster_status, machine_rows, status
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.kube import masters
-from nodebake.agent.status import applications, cluster_objects, target
-from nodebake.agent.status.overview import Application, Kind, Overview, Problem, Release
+from nodebake.agent.status import cluster_objects, target
+from nodebake.agent.status.cluster import applications
+from nodebake.agent.status.cluster.overview import Application, Kind, Overview, Problem, Release
 from nodebake.agent.update.command import machine_list
 from nodebake.agent.volumes.set_aside_list import ANNOTATION
 from nodebake.protocol import paths
 from nodebake.protocol.errors import UsageError
-from nodebake.protocol.generation_record import GenerationRecord
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.generation_record import GenerationRecord
 from tests.support.generations import target_after
 
 ROLES = {"worker-10": "worker", "worker-9": "worker", "etcd-1": "etcd", "control-1": "control-plane"}

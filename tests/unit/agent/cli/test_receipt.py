@@ -14,12 +14,12 @@ from nodebake.agent.cli import cluster_status, machine_rows, receipt
 from nodebake.agent.cli.machine_rows import MachineRow, ReportedHealth
 from nodebake.agent.host import files, generations
 from nodebake.agent.host.system import System
-from nodebake.agent.status.overview import Application, Kind, Overview, Problem, Release
+from nodebake.agent.status.cluster.overview import Application, Kind, Overview, Problem, Release
 from nodebake.agent.update.command import control
 from nodebake.protocol import paths
-from nodebake.protocol import receipt as receipt_file
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.target import Position
+from nodebake.protocol.updates import receipt as receipt_file
+from nodebake.protocol.updates.target import Position
 from tests.support.generations import target_after
 
 MONDAY = datetime(2027, 1, 4, tzinfo=UTC)

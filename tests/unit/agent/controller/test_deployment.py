@@ -8,8 +8,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.controller import apply_report, deployment, inventory, inventory_configmap
-from nodebake.agent.controller.apply_round import ApplyRound
+from nodebake.agent.controller import deployment, inventory, inventory_configmap
+from nodebake.agent.controller.apply import apply_report
+from nodebake.agent.controller.apply.apply_round import ApplyRound
 from nodebake.agent.controller.charts.installer import ChartInstaller
 from nodebake.agent.controller.charts.managed_releases import ManagedReleases, Outcome
 from nodebake.agent.controller.inventory import DesiredState, Inventory
@@ -18,19 +19,20 @@ from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.backoff import KeyedBackoff
 from nodebake.agent.status.cluster_objects import read_report
-from nodebake.agent.update.command import object_changes
+from nodebake.agent.update.command.objects import object_changes
 from nodebake.builder import addons
 from nodebake.builder.artifacts.node import any_images
 from nodebake.builder.model.resources import ADDON_LABEL, resource
 from nodebake.builder.render import monitoring, objects
-from nodebake.protocol import parts, paths
-from nodebake.protocol.approvals import RESTORE_STEP
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.generation_record import GenerationRecord
-from nodebake.protocol.rollout import Rollout, RolloutState
-from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol import paths
+from nodebake.protocol.artifacts import parts
 from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.approvals import RESTORE_STEP
+from nodebake.protocol.updates.generation import Generation, Lineage
+from nodebake.protocol.updates.generation_record import GenerationRecord
+from nodebake.protocol.updates.rollout import Rollout, RolloutState
+from nodebake.protocol.updates.target import Build, ClusterTarget
 from tests.support import samples
 
 

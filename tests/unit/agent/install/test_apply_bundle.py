@@ -16,8 +16,8 @@ from nodebake.builder.formats import targz
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.files import File
 from nodebake.protocol import paths
+from nodebake.protocol.artifacts.payload import NODE_FILES
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.payload import NODE_FILES
 from tests.support.machine import Machine
 
 

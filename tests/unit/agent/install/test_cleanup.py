@@ -5,7 +5,7 @@ import pytest
 
 from nodebake.agent.host.system import System
 from nodebake.agent.install import cleanup
-from nodebake.protocol import disk_layout
+from nodebake.protocol.artifacts import disk_layout
 
 
 def test_copies_of_the_tarball_are_removed(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -11,7 +11,7 @@ from nodebake.agent.cli import main as cli
 from nodebake.agent.install.artifact import Artifact
 from nodebake.builder.model.machine import MachineSettings, OperatorFile
 from nodebake.builder.render.machine import settings_files
-from nodebake.protocol import restarts
+from nodebake.protocol.machine import restarts
 from tests.support.machine import Machine
 
 MINE = "/etc/mine"  # the operating system has this file

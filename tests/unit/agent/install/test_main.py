@@ -11,13 +11,14 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.cli import main as cli
-from nodebake.agent.install import blobs, changes, generation_store, machine_settings, rollback, write_files
+from nodebake.agent.install import changes, machine_settings, rollback, write_files
 from nodebake.agent.install.artifact import Artifact, Reason
+from nodebake.agent.install.store import blobs, generation_store
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import BALANCER
-from nodebake.protocol.parts import PartDescription
+from nodebake.protocol.artifacts.parts import PartDescription
+from nodebake.protocol.artifacts.payload import mount_point
+from nodebake.protocol.machine.daemons import BALANCER
 from nodebake.protocol.paths import CURRENT_PAYLOAD, ETCD_DATA_OWNER, PENDING_ARTIFACT
-from nodebake.protocol.payload import mount_point
 from tests.support.machine import UNITS, WANTS, Files, Killed, Machine
 
 CONFIG = "/etc/containerd/config.toml"

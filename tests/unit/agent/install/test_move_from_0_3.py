@@ -14,18 +14,20 @@ from nodebake.agent.cli import main as cli
 from nodebake.agent.content.client import NotFoundError
 from nodebake.agent.content.index import FINISHED, OFFERED, PREVIOUS, Entry, bundles_for_catch_up
 from nodebake.agent.host import generations
-from nodebake.agent.install import generation_record, generation_store, main, move_from_0_3
+from nodebake.agent.install import generation_record, main, move_from_0_3
 from nodebake.agent.install.artifact import Artifact, Reason
+from nodebake.agent.install.store import generation_store
 from nodebake.agent.kube import masters
 from nodebake.agent.volumes import directory
-from nodebake.protocol import manifest, paths
-from nodebake.protocol.ancestry import Head
+from nodebake.protocol import paths
+from nodebake.protocol.artifacts import manifest
 from nodebake.protocol.errors import InstallError, UpdateError
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.generation_record import Finished
-from nodebake.protocol.rollout import Rollout, RolloutState
-from nodebake.protocol.rotation import Keys, RotationStep
-from nodebake.protocol.target import latest
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.generation_record import Finished
+from nodebake.protocol.updates.rollout import Rollout, RolloutState
+from nodebake.protocol.updates.rotation import Keys, RotationStep
+from nodebake.protocol.updates.target import latest
 from tests.support.generations import FIRST, NEWEST, REKEYED, build, child, target_after
 from tests.support.machine import Killed, Machine, power_failure
 

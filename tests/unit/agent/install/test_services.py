@@ -9,9 +9,9 @@ import pytest
 from nodebake.agent.host.system import CommandResult, System
 from nodebake.agent.install import services
 from nodebake.agent.install.progress_log import ProgressLog
-from nodebake.protocol.daemons import ETCD_PEER_PORT
+from nodebake.protocol.machine.daemons import ETCD_PEER_PORT
+from nodebake.protocol.machine.restarts import Impact
 from nodebake.protocol.paths import FIRST_BOOT_JOURNAL
-from nodebake.protocol.restarts import Impact
 from tests.support.follower import Clock
 
 

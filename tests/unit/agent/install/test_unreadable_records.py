@@ -5,9 +5,10 @@ import re
 import pytest
 
 from nodebake.agent.cli import main as cli
-from nodebake.agent.install import removed_logins
+from nodebake.agent.install.logins import removed_logins
 from nodebake.agent.status import target
-from nodebake.protocol import choices, paths
+from nodebake.protocol import paths
+from nodebake.protocol.machine import choices
 from tests.support.machine import Machine
 
 STOPPING = [paths.HIGHEST_GENERATION, paths.GENERATION_RECORD, paths.REMOVED_LOGINS, choices.DISKS_FILE.name]

@@ -7,16 +7,17 @@ import pytest
 
 from nodebake.agent.cli import main as cli
 from nodebake.agent.host import generations
-from nodebake.agent.install import generation_store, version_gap
+from nodebake.agent.install import version_gap
 from nodebake.agent.install.artifact import Artifact, Reason
+from nodebake.agent.install.store import generation_store
 from nodebake.agent.update import progress
 from nodebake.builder.render import overlays
 from nodebake.builder.util.installation import PACKAGE
 from nodebake.protocol import paths
-from nodebake.protocol.ancestry import Head
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.rollout import Rollout
-from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.rollout import Rollout
+from nodebake.protocol.updates.target import Build, ClusterTarget
 from nodebake.protocol.versions import NODEBAKE_VERSION
 from tests.support.generations import FIRST, NEWEST, REKEYED
 from tests.support.machine import Machine

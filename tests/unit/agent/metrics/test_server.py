@@ -16,7 +16,8 @@ import pytest
 from nodebake.agent.kube.client import Connection, Response
 from nodebake.agent.metrics.access import Permissions
 from nodebake.agent.metrics.server import MetricsServer, main, scrape
-from nodebake.protocol import daemons, paths
+from nodebake.protocol import paths
+from nodebake.protocol.machine import daemons
 from tests.support import servers
 from tests.support.certificates import private_ca
 

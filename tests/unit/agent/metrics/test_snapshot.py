@@ -9,7 +9,7 @@ from nodebake.agent.host.system import System
 from nodebake.agent.metrics.snapshot import Snapshot
 from nodebake.agent.status.monitor import HealthMonitor
 from nodebake.protocol import paths
-from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.updates.generation import Generation, Lineage
 from tests.support.certificates import private_ca
 
 

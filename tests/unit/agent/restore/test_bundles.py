@@ -14,7 +14,7 @@ from nodebake.agent.host.system import System
 from nodebake.agent.restore import bundles
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.generation_record import GenerationRecord
+from nodebake.protocol.updates.generation_record import GenerationRecord
 
 NOW = datetime(2027, 1, 1, tzinfo=UTC)
 

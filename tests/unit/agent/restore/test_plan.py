@@ -16,12 +16,12 @@ from nodebake.agent.host.system import System
 from nodebake.agent.restore import control_planes, plan, typed_target
 from nodebake.agent.restore.bundles import Index
 from nodebake.protocol import paths
-from nodebake.protocol.ancestry import Head
-from nodebake.protocol.claims import Kind
+from nodebake.protocol.backups.claims import Kind
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.generation_record import Finished, GenerationRecord
-from nodebake.protocol.rotation import Keys
-from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.generation_record import Finished, GenerationRecord
+from nodebake.protocol.updates.rotation import Keys
+from nodebake.protocol.updates.target import Build, ClusterTarget
 from tests.support.generations import FIRST, FORK, NEWEST
 
 NOON = datetime(2027, 1, 1, 12, tzinfo=UTC)

@@ -24,10 +24,10 @@ from nodebake.agent.restore.progress import Progress
 from nodebake.agent.restore.site_claims import Fate, Outcome, SiteClaims
 from nodebake.agent.update.machine import behind
 from nodebake.protocol import paths
-from nodebake.protocol.ancestry import Head
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.generation_record import Finished, GenerationRecord
-from nodebake.protocol.rotation import Keys
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.generation_record import Finished, GenerationRecord
+from nodebake.protocol.updates.rotation import Keys
 from tests.support.generations import FIRST, NEWEST, target_after
 
 INDEX = bundles.Index("uid", GenerationRecord(), {"update/finished": Mock()}, NEWEST.generation.number)

@@ -15,7 +15,7 @@ from nodebake.agent.status import console, health
 from nodebake.agent.status.monitor import HealthMonitor
 from nodebake.builder.render.overlays import OVERLAYS
 from nodebake.protocol import os_image, paths
-from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.updates.generation import Generation, Lineage
 from tests.support.needs import unavailable
 
 LINKS = [

@@ -9,11 +9,12 @@ import pytest
 from nodebake.agent.host import generations
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
-from nodebake.agent.status import cluster_objects, collect, deleted_objects, target, terminal
+from nodebake.agent.status import cluster_objects, collect, target, terminal
+from nodebake.agent.status.cluster import deleted_objects
 from nodebake.agent.status.endpoints import Endpoint
 from nodebake.agent.update import progress
 from nodebake.protocol import paths
-from nodebake.protocol.rollout import Rollout, RolloutState
+from nodebake.protocol.updates.rollout import Rollout, RolloutState
 from tests.support.generations import target_after
 
 

@@ -14,7 +14,7 @@ from nodebake.agent.status.certificates import Certificate
 from nodebake.agent.status.cluster_objects import Release
 from nodebake.agent.status.collect import Status
 from nodebake.agent.status.first_boot import FirstBoot, StepProgress, StepState
-from nodebake.protocol.deadlines import UPDATE
+from nodebake.protocol.updates.deadlines import UPDATE
 
 NOW = datetime(2027, 1, 1, tzinfo=UTC)
 

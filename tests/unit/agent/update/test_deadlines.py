@@ -16,8 +16,8 @@ from nodebake.agent.update.coordinator.main import Coordinator
 from nodebake.agent.update.coordinator.scheduler import HelmProgress, Observation, advance
 from nodebake.agent.update.machine.follower import Follower
 from nodebake.protocol import paths
-from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
-from nodebake.protocol.rotation import ENCRYPTION, RotationStep
+from nodebake.protocol.updates.rollout import MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.updates.rotation import ENCRYPTION, RotationStep
 from tests.support.coordinator import STARTED, Cluster, overwrite
 from tests.support.follower import Clock
 

@@ -15,9 +15,9 @@ from nodebake.agent.host.system import System
 from nodebake.agent.update.command import image_plan
 from nodebake.agent.update.coordinator import image_digests, transitions
 from nodebake.protocol import paths
-from nodebake.protocol.image_catalog import BakedBlob, Catalog
-from nodebake.protocol.rollout import Phase, Rollout, Trigger
+from nodebake.protocol.images.image_catalog import BakedBlob, Catalog
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.rollout import Phase, Rollout, Trigger
 from tests.support.coordinator import Cluster
 from tests.support.follower import ROLLBACK, UPDATE
 from tests.support.generations import REKEYED
@@ -66,7 +66,9 @@ def test_the_plan_names_the_tag_and_the_workloads_with_other_content(
     system = System(tmp_path)
     api = Mock()
     monkeypatch.setattr("nodebake.agent.kube.masters.connect", lambda _: nullcontext(api))
-    monkeypatch.setattr("nodebake.agent.install.generation_store.prepared", lambda _: Mock(payload=Mock(layers=[""])))
+    monkeypatch.setattr(
+        "nodebake.agent.install.store.generation_store.prepared", lambda _: Mock(payload=Mock(layers=[""]))
+    )
     monkeypatch.setattr(image_plan, "mount_point", lambda _: "/staged")
     bake(system, paths.CURRENT_PAYLOAD, OLD)
     bake(system, "/staged", OLD)
@@ -107,7 +109,9 @@ def test_the_plan_names_the_workloads_that_mount_new_content(
     pods[4]["spec"]["containers"][0]["imagePullPolicy"] = "Always"
     api = Mock(items=Mock(return_value=pods))
     monkeypatch.setattr("nodebake.agent.kube.masters.connect", lambda _: nullcontext(api))
-    monkeypatch.setattr("nodebake.agent.install.generation_store.prepared", lambda _: Mock(payload=Mock(layers=[""])))
+    monkeypatch.setattr(
+        "nodebake.agent.install.store.generation_store.prepared", lambda _: Mock(payload=Mock(layers=[""]))
+    )
     monkeypatch.setattr(image_plan, "mount_point", lambda _: "/staged")
     bake(system, paths.CURRENT_PAYLOAD, OLD, pools)
     bake(system, "/staged", NEW, pools)
@@ -182,7 +186,9 @@ def test_a_rollback_uninstalls_releases_before_the_machines_lose_helm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keeps_helm: bool
 ) -> None:
     system = System(tmp_path)
-    monkeypatch.setattr("nodebake.agent.install.generation_store.prepared", lambda _: Mock(payload=Mock(layers=[""])))
+    monkeypatch.setattr(
+        "nodebake.agent.install.store.generation_store.prepared", lambda _: Mock(payload=Mock(layers=[""]))
+    )
     monkeypatch.setattr(image_plan, "mount_point", lambda _: "/staged")
     write_atomic(system.path(f"{paths.CURRENT_PAYLOAD}/bin/helm"), "")
     if keeps_helm:

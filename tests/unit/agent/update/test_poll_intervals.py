@@ -10,9 +10,9 @@ import pytest
 
 from nodebake.agent.content import relay
 from nodebake.agent.content.node_users import NodeUsers
-from nodebake.protocol import update_round
-from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
-from nodebake.protocol.update_round import MachineEntry
+from nodebake.protocol.updates import update_round
+from nodebake.protocol.updates.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.updates.update_round import MachineEntry
 from tests.support.machine_reports import report_body
 
 NAMES = [f"w{number}" for number in range(5000)]

@@ -11,8 +11,8 @@ from nodebake.agent.controller.inventory import Inventory
 from nodebake.agent.update.coordinator import scheduler, transitions
 from nodebake.agent.update.machine import assessment, convergence
 from nodebake.agent.update.machine.convergence import Bundles, Decision, LocalState
-from nodebake.protocol.rollout import Rollout, RolloutState
-from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.updates.rollout import Rollout, RolloutState
+from nodebake.protocol.updates.target import Build, ClusterTarget
 from tests.support.rollout_simulation.ending import simulate
 from tests.support.seeds import new_seeds
 

@@ -7,19 +7,20 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.controller import object_record
 from nodebake.agent.controller.charts import managed_releases
+from nodebake.agent.controller.objects import object_record
 from nodebake.agent.kube.client import ApiError
 from nodebake.agent.update import progress
-from nodebake.agent.update.command import control, removal_plan
+from nodebake.agent.update.command import control
 from nodebake.agent.update.command import main as command
+from nodebake.agent.update.command.objects import removal_plan
 from nodebake.agent.update.machine import activation, follower, offers
 from nodebake.agent.update.machine.prepare import MissingPartError
 from nodebake.protocol import paths
-from nodebake.protocol.generation import Generation
-from nodebake.protocol.rollout import Phase, RolloutState
-from nodebake.protocol.target import Build
 from nodebake.protocol.typed_json import UnreadableRecord
+from nodebake.protocol.updates.generation import Generation
+from nodebake.protocol.updates.rollout import Phase, RolloutState
+from nodebake.protocol.updates.target import Build
 from tests.support.coordinator import Cluster, reconcile
 from tests.support.follower import ASSIGNED, ROLLBACK, Worker
 from tests.support.generations import NEWEST, REKEYED

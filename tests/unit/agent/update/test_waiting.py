@@ -9,7 +9,7 @@ import pytest
 from nodebake.agent.content.index import Entry
 from nodebake.agent.content.store import Store
 from nodebake.agent.host.system import CommandResult, System
-from nodebake.agent.install import generation_store
+from nodebake.agent.install.store import generation_store
 from nodebake.agent.update import service
 from nodebake.agent.update.machine import activation
 from nodebake.protocol import paths

@@ -25,7 +25,7 @@ from nodebake.agent.volume_service.cloner.clone import Clone
 from nodebake.agent.volumes import file_copy, scan
 from nodebake.agent.volumes.directory import Directory
 from nodebake.protocol import paths
-from nodebake.protocol.claims import Kind
+from nodebake.protocol.backups.claims import Kind
 from nodebake.protocol.errors import AgentError
 from tests.support import local_volumes
 from tests.support.local_volumes import container, is_frozen, wait

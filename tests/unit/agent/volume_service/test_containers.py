@@ -5,7 +5,7 @@ import math
 import pytest
 
 from nodebake.agent.volume_service.containers import tolerated_s
-from nodebake.protocol import claims
+from nodebake.protocol.backups import claims
 
 DEFAULTS = {"failureThreshold": 3, "periodSeconds": 10, "timeoutSeconds": 1}
 STRICT = {**DEFAULTS, "failureThreshold": 1, "httpGet": {}}

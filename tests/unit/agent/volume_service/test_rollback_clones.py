@@ -30,9 +30,9 @@ from nodebake.agent.volume_service.rollback_clones import Result, RollbackClones
 from nodebake.agent.volumes import calls, scan, set_aside, swap
 from nodebake.agent.volumes.directory import Directory, LocalVolume
 from nodebake.protocol import paths
-from nodebake.protocol.claims import Kind
+from nodebake.protocol.backups.claims import Kind
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.generation_record import GenerationRecord
+from nodebake.protocol.updates.generation_record import GenerationRecord
 from tests.support import local_volumes
 from tests.support.generations import target_after
 

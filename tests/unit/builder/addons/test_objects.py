@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.agent.controller.recorded_apply import ADDON_LABEL
+from nodebake.agent.controller.apply.recorded_apply import ADDON_LABEL
 from nodebake.builder import addons
 from nodebake.builder.addons import ALL, needs_image
 from nodebake.builder.addons.parts import as_default

@@ -19,7 +19,7 @@ from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.files import File
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import paths
-from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.updates.generation import Generation, Lineage
 from tests.support import artifacts, samples
 
 IMAGE = {"pause": "nodebake.local/pause:3", "coredns": "nodebake.local/coredns:v1"}

@@ -19,9 +19,9 @@ from nodebake.builder.credentials.store import Life
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.render import overlays
+from nodebake.protocol.artifacts.manifest import parse
+from nodebake.protocol.artifacts.payload import NODE_FILES, Payload
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.manifest import parse
-from nodebake.protocol.payload import NODE_FILES, Payload
 from tests.support import artifacts, manifests, samples
 
 PROGRAM = overlays.OVERLAYS / "common" / seed.FIRST_BOOT

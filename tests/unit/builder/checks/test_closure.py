@@ -18,7 +18,7 @@ from nodebake.builder.model.cluster import BackupTarget, Cluster, LocalVolume, N
 from nodebake.builder.model.files import File, Image
 from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.util.errors import BakeErrors
-from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.updates.generation import Generation, Lineage
 from tests.support import artifacts, samples
 
 UNIT = "/etc/systemd/system/tried.service"

@@ -23,7 +23,7 @@ from nodebake.builder.credentials.profiles import AUTHORITIES, PROFILES, admin_o
 from nodebake.builder.model.cluster import BackupTarget, Cluster, ManifestFile, Node, Registry
 from nodebake.builder.model.files import File
 from nodebake.builder.util.errors import BakeErrors
-from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.updates.generation import Generation, Lineage
 from tests.support import artifacts, samples
 from tests.support.secret_values import PASSWORD, forms, values
 

@@ -9,7 +9,7 @@ from nodebake.builder.clusterfile.validation import CONTROL_PLANE_TAINT
 from nodebake.builder.commands import diff
 from nodebake.builder.site import history
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol import ancestry
+from nodebake.protocol.updates import ancestry
 from tests.support import runbook
 from tests.support.build_host import FILE, Host
 

@@ -20,7 +20,7 @@ from nodebake.builder.site import facts
 from nodebake.builder.site.history import recorded
 from nodebake.builder.util.errors import BakeErrors
 from nodebake.protocol import versions
-from nodebake.protocol.facts import Topic, between, describe
+from nodebake.protocol.updates.facts import Topic, between, describe
 from tests.support import runbook
 from tests.support.build_host import FILE, Host
 from tests.support.cluster_files import NOW, SMALL, dual_stack, errors, load, merged

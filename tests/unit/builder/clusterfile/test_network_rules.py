@@ -6,7 +6,8 @@ import pytest
 
 from nodebake.builder.checks import netplan
 from nodebake.builder.render.network import configuration, node_file
-from nodebake.protocol import paths, restarts
+from nodebake.protocol import paths
+from nodebake.protocol.machine import restarts
 from tests.support import samples
 from tests.support.cluster_files import cluster, errors, load, node
 

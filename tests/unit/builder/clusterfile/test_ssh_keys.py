@@ -13,7 +13,7 @@ from nodebake.builder.clusterfile.fields import Malformed
 from nodebake.builder.commands.new import create_site
 from nodebake.builder.credentials import recipients
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol.facts import login_ids
+from nodebake.protocol.updates.facts import login_ids
 from tests.support.cluster_files import cluster, load
 
 

@@ -18,7 +18,7 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.sources import binaries, definitions, export_file, wheels
 from nodebake.builder.sources.components import load_components
 from nodebake.builder.sources.debian import packages
-from nodebake.builder.sources.download import fetch_unpinned
+from nodebake.builder.sources.http.download import fetch_unpinned
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file

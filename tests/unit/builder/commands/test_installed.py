@@ -15,8 +15,8 @@ from nodebake.builder.commands.result import Result
 from nodebake.builder.commands.sites import Directory
 from nodebake.builder.site import receipts
 from nodebake.builder.site.context import Build
-from nodebake.protocol.deadlines import ROTATE, Deadline
-from nodebake.protocol.receipt import Machines, Receipt, Release
+from nodebake.protocol.updates.deadlines import ROTATE, Deadline
+from nodebake.protocol.updates.receipt import Machines, Receipt, Release
 from tests.support import many_sites
 from tests.support.build_host import NOW, Host
 

@@ -10,8 +10,9 @@ from nodebake.builder.commands import main
 from nodebake.builder.commands.reveal import reveal
 from nodebake.builder.site import history
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol import facts, paths
-from nodebake.protocol.ancestry import Head
+from nodebake.protocol import paths
+from nodebake.protocol.updates import facts
+from nodebake.protocol.updates.ancestry import Head
 from tests.support import samples
 from tests.support.build_host import FILE, Host
 from tests.support.cluster_files import merged

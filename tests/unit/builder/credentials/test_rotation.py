@@ -9,7 +9,7 @@ import pytest
 
 from nodebake.builder.credentials import certificates, rotation, store
 from nodebake.builder.credentials.profiles import ETCD_PKI, PKI
-from nodebake.protocol.rotation import CA, KINDS, SERVICE_ACCOUNT, UnfinishedRotationError
+from nodebake.protocol.updates.rotation import CA, KINDS, SERVICE_ACCOUNT, UnfinishedRotationError
 from tests.support import samples
 from tests.support.certificates import Refused, handshake
 

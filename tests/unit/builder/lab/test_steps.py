@@ -9,7 +9,7 @@ import pytest
 from nodebake.builder.lab.rehearsal import steps
 from nodebake.builder.lab.rehearsal.settling import Settling
 from nodebake.builder.lab.rehearsal.verdicts import SiteState, Snapshot, Status, Verdict
-from nodebake.protocol.rollout import CONFIG_MAP, Rollout, RolloutState
+from nodebake.protocol.updates.rollout import CONFIG_MAP, Rollout, RolloutState
 from tests.support import samples
 from tests.support.cluster_files import NOW
 

@@ -16,7 +16,7 @@ from nodebake.builder.clusterfile import validation
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render.settings import with_fields
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import NETWORK_POLICIES
+from nodebake.protocol.machine.daemons import NETWORK_POLICIES
 from tests.support import samples
 from tests.support.layout import payload
 

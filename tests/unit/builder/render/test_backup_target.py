@@ -11,7 +11,7 @@ from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.install import rollback
 from nodebake.agent.install.artifact import Artifact
-from nodebake.agent.status.redact import Redactor
+from nodebake.agent.status.diagnostics.redact import Redactor
 from nodebake.builder.artifacts import node as node_recipe
 from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.checks.secret_placement import Audit
@@ -20,7 +20,9 @@ from nodebake.builder.model.files import File
 from nodebake.builder.render import overlays
 from nodebake.builder.render.backup_target import configuration
 from nodebake.builder.util.errors import BakeErrors
-from nodebake.protocol import intervals, paths, restarts
+from nodebake.protocol import paths
+from nodebake.protocol.backups import intervals
+from nodebake.protocol.machine import restarts
 from tests.support import artifacts, cluster_files, samples
 from tests.support.build_host import Host
 from tests.support.certificates import data

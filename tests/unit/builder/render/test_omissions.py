@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from nodebake.builder.checks import named_images
+from nodebake.builder.checks.objects import named_images
 from nodebake.builder.commands.validate import run_checks
 from nodebake.builder.model.cluster import ManifestFile
 from nodebake.builder.render import kinds, operator_objects

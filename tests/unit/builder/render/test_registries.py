@@ -8,7 +8,7 @@ from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.credentials import store
 from nodebake.builder.model.cluster import Registry
 from nodebake.protocol import paths
-from nodebake.protocol.parts import PartDescription
+from nodebake.protocol.artifacts.parts import PartDescription
 from tests.support import artifacts, samples
 from tests.support.layout import IMAGES
 

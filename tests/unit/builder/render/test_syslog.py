@@ -7,7 +7,7 @@ import pytest
 from nodebake.builder.checks import closure
 from nodebake.builder.render import overlays
 from nodebake.builder.report import firewall
-from nodebake.protocol import restarts
+from nodebake.protocol.machine import restarts
 from tests.support import artifacts, samples
 from tests.support.certificates import private_ca
 from tests.support.cluster_files import cluster, errors, load

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from nodebake.builder.checks import effect
+from nodebake.builder.checks.objects import effect
 from nodebake.builder.credentials import certificates, machine_certificates, tokens
 from nodebake.builder.report import holders, machines
 from nodebake.builder.tasks.prepare import prepare_build
@@ -16,7 +16,7 @@ from nodebake.builder.tasks.steps.report import Report
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
-from nodebake.protocol.generation import Generation
+from nodebake.protocol.updates.generation import Generation
 from tests.conftest import ROOT
 from tests.support import samples
 from tests.support.certificates import private_ca

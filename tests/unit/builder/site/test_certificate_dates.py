@@ -9,8 +9,8 @@ from nodebake.builder.commands import report
 from nodebake.builder.site import certificate_dates, history, inputs, iso_renewal
 from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.prepare import prepare_build
-from nodebake.protocol import ancestry, deadlines, facts
-from nodebake.protocol.ancestry import Head
+from nodebake.protocol.updates import ancestry, deadlines, facts
+from nodebake.protocol.updates.ancestry import Head
 from tests.support.build_host import FILE, NOW, Host
 from tests.support.certificates import private_ca
 

@@ -13,8 +13,8 @@ from nodebake.builder.site import disk_space
 from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.steps.machines import Seeds
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol.image_archive import unpacked_size
-from nodebake.protocol.image_catalog import BakedBlob, Catalog
+from nodebake.protocol.images.image_archive import unpacked_size
+from nodebake.protocol.images.image_catalog import BakedBlob, Catalog
 from tests.support.build_host import FILE, Host
 from tests.support.cluster_files import merged
 

@@ -14,9 +14,9 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.sources import records
 from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol import facts
-from nodebake.protocol.facts import Topic
-from nodebake.protocol.generation import Generation
+from nodebake.protocol.updates import facts
+from nodebake.protocol.updates.facts import Topic
+from nodebake.protocol.updates.generation import Generation
 from tests.support import samples
 from tests.support.build_host import FILE, Host, lock_openssl
 from tests.support.cluster_files import merged

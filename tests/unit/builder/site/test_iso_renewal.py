@@ -9,7 +9,7 @@ import pytest
 from nodebake.builder.commands import report
 from nodebake.builder.site import history, iso_renewal
 from nodebake.builder.tasks.steps.update import iso_tasks
-from nodebake.protocol.generation import Generation
+from nodebake.protocol.updates.generation import Generation
 from tests.support.build_host import FILE, Host
 from tests.support.cluster_files import merged
 

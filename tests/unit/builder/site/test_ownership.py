@@ -17,7 +17,7 @@ from nodebake.builder.site import history
 from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol.generation import Generation
+from nodebake.protocol.updates.generation import Generation
 from tests.support.build_host import FILE, NOW, Host
 from tests.support.cluster_files import merged
 

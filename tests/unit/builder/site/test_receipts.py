@@ -9,7 +9,7 @@ import pytest
 
 from nodebake.builder.site import history, receipts
 from nodebake.builder.site.context import Build
-from nodebake.protocol.generation import Generation
+from nodebake.protocol.updates.generation import Generation
 from tests.support.build_host import FILE, NOW, Host
 from tests.support.cluster_files import merged
 from tests.support.receipts import send

@@ -10,7 +10,7 @@ from nodebake.builder.commands.validate import run_checks
 from nodebake.builder.site import facts, history, site_version
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol import ancestry
+from nodebake.protocol.updates import ancestry
 from tests.conftest import copy_project
 from tests.support.build_host import FILE, Host
 

@@ -23,9 +23,9 @@ from nodebake.builder.sources.binaries import check_toolchain, obtain, obtain_al
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.cache import Cache
 from nodebake.builder.sources.components import Component, GoModules, Release, load_components
-from nodebake.builder.sources.download import WrongBytes
 from nodebake.builder.sources.golang import find_c_compiler, find_go
-from nodebake.builder.sources.http_client import Unreachable
+from nodebake.builder.sources.http.download import WrongBytes
+from nodebake.builder.sources.http.http_client import Unreachable
 from nodebake.builder.sources.unpack import unpack
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.statefile import StateFile

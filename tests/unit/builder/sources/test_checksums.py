@@ -10,7 +10,7 @@ import pytest
 from nodebake.builder.sources import binaries, checksums
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import components_of, load_components
-from nodebake.builder.sources.download import WrongBytes
+from nodebake.builder.sources.http.download import WrongBytes
 from nodebake.builder.util.errors import BakeError
 from tests.support import samples
 from tests.support.certificates import private_ca

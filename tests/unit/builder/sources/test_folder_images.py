@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.builder.artifacts import served_images
-from nodebake.builder.checks import named_images
+from nodebake.builder.checks.objects import named_images
 from nodebake.builder.formats import targz
 from nodebake.builder.model.files import Image
 from nodebake.builder.site import outline
@@ -21,8 +21,8 @@ from nodebake.builder.sources import archive_images, replaced_layers
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.tasks.steps import sources
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol.image_archive import read_archive
-from nodebake.protocol.manifest import Part
+from nodebake.protocol.artifacts.manifest import Part
+from nodebake.protocol.images.image_archive import read_archive
 from tests.support.build_host import FILE, Host
 from tests.support.charts import publish_index
 from tests.support.image_archives import docker, tar_of

@@ -5,11 +5,12 @@ import lzma
 
 import pytest
 
-from nodebake.builder.checks import named_images
+from nodebake.builder.checks.objects import named_images
 from nodebake.builder.commands.validate import run_checks
 from nodebake.builder.model.files import NamedImage
 from nodebake.builder.site import inputs
-from nodebake.builder.sources import archive_images, known_hosts
+from nodebake.builder.sources import archive_images
+from nodebake.builder.sources.http import known_hosts
 from nodebake.builder.tasks.steps import sources
 from nodebake.builder.util.errors import BakeError, single_errors
 from tests.support.build_host import FILE, Host

@@ -27,15 +27,15 @@ from nodebake.builder.sources import archive_images, images, releases
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import load_components
 from nodebake.builder.sources.debian import packages
-from nodebake.builder.sources.http_client import NotServed, Unreachable
+from nodebake.builder.sources.http.http_client import NotServed, Unreachable
 from nodebake.builder.sources.oci.pull import Blob, ImageParts
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.progress import Advance, Unit
 from nodebake.builder.util.statefile import StateFile
 from nodebake.builder.util.warnings import BakeWarning, WarningLog
-from nodebake.protocol import image_catalog
-from nodebake.protocol.image_archive import read_archive
+from nodebake.protocol.images import image_catalog
+from nodebake.protocol.images.image_archive import read_archive
 from tests.support import artifacts, samples
 from tests.support.image_archives import LAYER, MANIFEST, config_of, docker, oci, tar_of
 

@@ -11,18 +11,19 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from nodebake.builder.artifacts import served_images
-from nodebake.builder.checks import named_images
-from nodebake.builder.checks.charts import Examination
+from nodebake.builder.checks.objects import named_images
+from nodebake.builder.checks.trial_install.charts import Examination
 from nodebake.builder.commands import export
 from nodebake.builder.model.files import NamedImage
 from nodebake.builder.site.context import Build
-from nodebake.builder.sources import download, wheels
+from nodebake.builder.sources import wheels
+from nodebake.builder.sources.http import download
 from nodebake.builder.sources.oci import pull, registry
 from nodebake.builder.tasks.steps import sources
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
-from nodebake.protocol import image_catalog
-from nodebake.protocol.image_archive import OCI
+from nodebake.protocol.images import image_catalog
+from nodebake.protocol.images.image_archive import OCI
 from tests.support.build_host import FILE, Host
 from tests.support.charts import job, publish_image, publish_index, upload
 from tests.support.image_archives import LAYER, MANIFEST, config_of, docker, tar_of

@@ -9,7 +9,7 @@ import pytest
 
 from nodebake.builder.model.cluster import DownloadHost
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.download import fetch
+from nodebake.builder.sources.http.download import fetch
 from nodebake.builder.sources.oci.registry import Registry
 from nodebake.builder.sources.retries import RetryPolicy
 from nodebake.builder.util.errors import BakeError, Location

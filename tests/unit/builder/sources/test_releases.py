@@ -11,7 +11,7 @@ from nodebake.builder.model.cluster import Arch
 from nodebake.builder.sources import binaries, definitions, releases
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import COMPONENTS, load_components
-from nodebake.builder.sources.download import WrongBytes
+from nodebake.builder.sources.http.download import WrongBytes
 from nodebake.builder.util.errors import BakeError
 from tests.support.release_hosts import CDNS, DEFINITION, ReleaseHosts, hosts
 from tests.support.servers import body, status

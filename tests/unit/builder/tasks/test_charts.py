@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from nodebake.builder.checks import changes, named_images, prerequisites
+from nodebake.builder.checks import changes
+from nodebake.builder.checks.objects import named_images, prerequisites
 from nodebake.builder.render import operator_objects
 from nodebake.builder.site.fingerprint import digest
 from nodebake.builder.tasks.steps.charts import Charts

@@ -19,7 +19,7 @@ from nodebake.builder.util import assembly, hashing
 from nodebake.builder.util.assembly import Extent
 from nodebake.builder.util.atomic import atomic_write
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol.manifest import Part
+from nodebake.protocol.artifacts.manifest import Part
 
 DATA = os.urandom(3_000_001)
 

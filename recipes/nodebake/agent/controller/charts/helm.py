@@ -18,15 +18,16 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from nodebake.protocol import kubeyaml
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.helm_records import SKIP_SCHEMA, install_command
+from nodebake.protocol.kubernetes import kubeyaml
+from nodebake.protocol.kubernetes.helm_records import SKIP_SCHEMA, install_command
 from nodebake.protocol.types import Json
 
 from ...host.log import printable, short_reason
 from ...kube.client import Api, ApiError, get_object
 from ...kube.client_certificates import Authority, issue
-from .. import definitions, inventory_configmap
+from .. import inventory_configmap
+from ..objects import definitions
 from . import kept_data, leftovers
 from .managed_releases import Outcome
 from .records import HelmError, ReleaseRecords, is_adopted, is_manual

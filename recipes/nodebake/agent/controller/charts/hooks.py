@@ -16,9 +16,9 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.rollout import Rollout
+from nodebake.protocol.kubernetes.workloads import condition, container_statuses, seconds
 from nodebake.protocol.types import Json
-from nodebake.protocol.workloads import condition, container_statuses, seconds
+from nodebake.protocol.updates.rollout import Rollout
 
 from ...host.log import printable
 from ...kube.client import Api, get_object

@@ -23,18 +23,19 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
 
-from nodebake.protocol.approvals import RELEASE
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.rollout import Rollout
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.approvals import RELEASE
+from nodebake.protocol.updates.rollout import Rollout
 
 from ...host.files import write_atomic
 from ...kube.backoff import KeyedBackoff, RetryLoop
 from ...kube.client import Api, ApiError
-from .. import object_record, stored_approvals
-from ..applier import ControllerConfig
-from ..checkpoint import Checkpoint, Kind
+from .. import stored_approvals
+from ..config import ControllerConfig
 from ..deployment import Deployment
+from ..objects import object_record
+from ..objects.checkpoint import Checkpoint, Kind
 from . import hooks, leftovers, managed_releases, release_rollback, releases
 from .helm import Helm
 from .managed_releases import Attempt, HookRun, ManagedReleases, Outcome

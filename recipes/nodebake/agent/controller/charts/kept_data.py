@@ -14,10 +14,10 @@ from http import HTTPStatus
 from nodebake.protocol.types import Json
 
 from ...kube.client import MERGE, METADATA, Api, ApiError, get_object
-from .. import object_record
-from ..data_objects import DataObjects, describe_obstacle, holds_data
 from ..inventory import title
-from ..server_side_apply import ServerSideApply
+from ..objects import object_record
+from ..objects.data_objects import DataObjects, describe_obstacle, holds_data
+from ..objects.server_side_apply import ServerSideApply
 from .records import HelmError
 from .stored_release import HOOK, RESOURCE_POLICY, Operation, StoredRelease, annotations_of, titles_of
 

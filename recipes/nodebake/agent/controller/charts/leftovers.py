@@ -12,15 +12,16 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
-from nodebake.protocol.approvals import BINDINGS, RELEASE
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.approvals import BINDINGS, RELEASE
 
 from ...kube.client import APPLY, METADATA, Api, get_object
-from .. import data_objects, object_record, prune
+from .. import prune
 from ..inventory import title
-from ..object_record import AppliedObject, ObjectRecord
-from ..server_side_apply import ServerSideApply
+from ..objects import data_objects, object_record
+from ..objects.object_record import AppliedObject, ObjectRecord
+from ..objects.server_side_apply import ServerSideApply
 from .stored_release import HOOK, RESOURCE_POLICY, StoredRelease, annotations_of, titles_of
 
 log = logging.getLogger(__name__)

@@ -22,9 +22,9 @@ from http import HTTPStatus
 from typing import NamedTuple
 
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.target import REAPPLY, ClusterTarget
 from nodebake.protocol.typed_json import Reader
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.target import REAPPLY, ClusterTarget
 
 from ...kube.client import Api, ApiError, get_object
 from ...kube.resources import CONFIG_MAPS, NAMESPACE, command_to_delete

@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.helm_records import POLICY, REVISION_LABEL
+from nodebake.protocol.kubernetes.helm_records import POLICY, REVISION_LABEL
 from nodebake.protocol.types import Json
 
 from ...kube.client import MERGE, METADATA, METADATA_LIST, Api, try_call

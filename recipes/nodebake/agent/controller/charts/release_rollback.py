@@ -15,21 +15,22 @@ from functools import cached_property
 from http import HTTPStatus
 from typing import NamedTuple
 
-from nodebake.protocol import kubeyaml
-from nodebake.protocol.approvals import RECREATED
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.helm_records import REVISION_LABEL
+from nodebake.protocol.kubernetes import kubeyaml
+from nodebake.protocol.kubernetes.helm_records import REVISION_LABEL
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.approvals import RECREATED
 
 from ...kube.client import MERGE, METADATA, STRATEGIC_MERGE, Api, get_object, try_call
-from .. import object_record, object_rollback, prune
-from ..checkpoint import Checkpoint, Kind, undo_reader
-from ..data_objects import DataObjects, holds_data
+from .. import object_rollback, prune
 from ..inventory import title as title_of
 from ..inventory_configmap import pack
 from ..object_rollback import Step
-from ..owned_fields import identity
-from ..server_side_apply import ServerSideApply
+from ..objects import object_record
+from ..objects.checkpoint import Checkpoint, Kind, undo_reader
+from ..objects.data_objects import DataObjects, holds_data
+from ..objects.owned_fields import identity
+from ..objects.server_side_apply import ServerSideApply
 from . import releases
 from .managed_releases import ManagedReleases, Outcome
 from .records import ReleaseRecords, is_adopted, is_manual

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.helm_records import REVISION_LABEL
+from nodebake.protocol.kubernetes.helm_records import REVISION_LABEL
 from nodebake.protocol.types import Json
 
 from ...host.log import printable

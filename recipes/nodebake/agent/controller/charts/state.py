@@ -9,11 +9,12 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from nodebake.protocol.helm_records import REVISION_LABEL
+from nodebake.protocol.kubernetes.helm_records import REVISION_LABEL
 from nodebake.protocol.types import Json
 
 from ...kube.client import METADATA_LIST, Api
-from .. import inventory_configmap, object_record
+from .. import inventory_configmap
+from ..objects import object_record
 from . import managed_releases, releases
 from .managed_releases import ManagedReleases, Outcome
 from .records import ReleaseRecords, is_gone, last_manual, stamp_of

@@ -16,14 +16,14 @@ from functools import cached_property
 from typing import Literal
 from urllib.parse import quote
 
-from nodebake.protocol import kubeyaml
+from nodebake.protocol.kubernetes import kubeyaml
 from nodebake.protocol.types import Json
 
 from ...kube.client import MERGE, METADATA, METADATA_LIST, Api, get_object
-from ..data_objects import EXTENSIONS, RBAC, api_group
 from ..inventory import title
 from ..inventory_configmap import pack, unpack
-from ..object_record import possible_titles
+from ..objects.data_objects import EXTENSIONS, RBAC, api_group
+from ..objects.object_record import possible_titles
 from .records import HelmError, ReleaseRecords, has_succeeded
 
 RESOURCE_POLICY = "helm.sh/resource-policy"  # annotation

@@ -22,8 +22,8 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from nodebake.protocol import linux, paths
-from nodebake.protocol.approvals import RESTORE_STEP
 from nodebake.protocol.typed_json import Reader, UnreadableRecord
+from nodebake.protocol.updates.approvals import RESTORE_STEP
 
 from ...host.files import fsync, write_atomic
 from ..client import revision_of, run_tool

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from itertools import permutations
 from urllib.parse import urlsplit
 
-from nodebake.protocol.ancestry import REPAIR, Head
+from nodebake.protocol.updates.ancestry import REPAIR, Head
 
 from .state import (
     Answer,

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import KUBELET_PORT
+from nodebake.protocol.machine.daemons import KUBELET_PORT
 
 from ...kube.api_servers import NO_CHECK_TIME
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from nodebake.protocol import paths, versions
-from nodebake.protocol.daemons import ETCD_STATE_PORT
+from nodebake.protocol.machine.daemons import ETCD_STATE_PORT
 
 from ...host.files import write_atomic
 from ..client import Credentials, Etcd, EtcdError

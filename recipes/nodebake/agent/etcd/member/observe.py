@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from nodebake.protocol import paths
-from nodebake.protocol.ancestry import Head
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.ancestry import Head
 
 from ...host import generations
 from ...host.system import System

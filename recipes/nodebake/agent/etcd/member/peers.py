@@ -16,7 +16,7 @@ from dataclasses import asdict, replace
 from typing import Any
 from urllib.parse import urlsplit
 
-from nodebake.protocol.daemons import ETCD_CLIENT_PORT, ETCD_PEER_PORT, ETCD_STATE_PORT
+from nodebake.protocol.machine.daemons import ETCD_CLIENT_PORT, ETCD_PEER_PORT, ETCD_STATE_PORT
 
 from ..client import Credentials, Etcd
 from . import data, roster

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from urllib.parse import urlsplit
 
-from nodebake.protocol.daemons import ETCD_PEER_PORT
-from nodebake.protocol.update_round import UpdateRound
+from nodebake.protocol.machine.daemons import ETCD_PEER_PORT
+from nodebake.protocol.updates.update_round import UpdateRound
 
 from ..client import Etcd
 from . import data, roster

@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from nodebake.protocol.daemons import ETCD_PEER_PORT
+from nodebake.protocol.machine.daemons import ETCD_PEER_PORT
 
 from ..client import Credentials, EtcdError
 from . import data, evidence, observe, peers, removal, replay, roster

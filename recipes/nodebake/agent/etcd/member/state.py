@@ -7,9 +7,9 @@ import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from nodebake.protocol import ancestry
-from nodebake.protocol.ancestry import Head
 from nodebake.protocol.typed_json import CHECK_VERSIONS, Reader
+from nodebake.protocol.updates import ancestry
+from nodebake.protocol.updates.ancestry import Head
 
 
 @dataclass(frozen=True)

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 from nodebake.protocol.types import Json
 
-from ...controller.data_objects import RBAC, api_group
 from ...controller.inventory import title
+from ...controller.objects.data_objects import RBAC, api_group
 from .kinds import kind_of
 
 _TOKEN = "kubernetes.io/service-account-token"  # noqa: S105

@@ -16,13 +16,14 @@ from nodebake.protocol.types import Json
 
 from ...backup import namespace_restores
 from ...backup.object_collector import Collector
-from ...controller import object_record, prune
+from ...controller import prune
 from ...controller.charts import managed_releases, saved_releases
 from ...controller.charts.saved_releases import SavedRelease
 from ...controller.charts.stored_release import annotations_of, titles_of
-from ...controller.data_objects import RBAC, DataObjects, api_group
 from ...controller.inventory import title
-from ...controller.server_side_apply import ServerSideApply, revision_of
+from ...controller.objects import object_record
+from ...controller.objects.data_objects import RBAC, DataObjects, api_group
+from ...controller.objects.server_side_apply import ServerSideApply, revision_of
 from ...host.log import abbreviate
 from ...kube.client import Api
 from . import kinds, writer

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
-from nodebake.protocol import claims
+from nodebake.protocol.backups import claims
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 

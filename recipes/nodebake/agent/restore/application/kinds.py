@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 
-from nodebake.protocol import claims
+from nodebake.protocol.backups import claims
 from nodebake.protocol.types import Json
 
 from ...backup.claim_pods import BINDER
 from ...controller.charts.stored_release import HOOK
-from ...controller.data_objects import EXTENSIONS, api_group
 from ...controller.inventory import title
+from ...controller.objects.data_objects import EXTENSIONS, api_group
 
 CLAIM = "PersistentVolumeClaim"
 DEFINITION = "CustomResourceDefinition.apiextensions.k8s.io"

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cached_property
 
-from nodebake.protocol import claims
-from nodebake.protocol.approvals import RELEASE
+from nodebake.protocol.backups import claims
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.tables import table
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.approvals import RELEASE
 
 from ...backup_store import catalog, objects, series
 from ...backup_store.index import Contents, Index, Moment

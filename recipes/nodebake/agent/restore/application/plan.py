@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from nodebake.protocol import claims
-from nodebake.protocol.approvals import RELEASE
+from nodebake.protocol.backups import claims
 from nodebake.protocol.errors import AgentError, UsageError
+from nodebake.protocol.updates.approvals import RELEASE
 
 from ...backup import choice, downtime, namespace_restores, restore
 from ...backup.namespace_restores import Progress
 from ...backup_store.index import Contents
 from ...backup_store.repository import Copy
 from ...backup_store.target_status import TargetStatus
-from ...controller import object_record
 from ...controller.charts import managed_releases, saved_releases
+from ...controller.objects import object_record
 from ...host.log import printable
 from ...kube.client import Api, get_object
 from . import data, kinds, moments, pods

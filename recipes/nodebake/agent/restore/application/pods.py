@@ -7,12 +7,12 @@ import time
 from collections.abc import Collection, Iterable, Iterator
 from http import HTTPStatus
 
-from nodebake.protocol import workloads
-from nodebake.protocol.claims import is_active
+from nodebake.protocol.backups.claims import is_active
+from nodebake.protocol.kubernetes import workloads
 from nodebake.protocol.types import Json
 
 from ...controller.inventory import title
-from ...controller.server_side_apply import ServerSideApply
+from ...controller.objects.server_side_apply import ServerSideApply
 from ...host.log import printable
 from ...kube.client import Api, try_call
 from ...update.coordinator import listing

@@ -17,7 +17,7 @@ from ...backup.hold_owner import Hold, Owner
 from ...backup_store import series
 from ...controller.charts import saved_releases
 from ...controller.inventory import title
-from ...controller.server_side_apply import ServerSideApply
+from ...controller.objects.server_side_apply import ServerSideApply
 from ...host.log import printable, short_reason
 from ...kube.as_node import is_ready
 from ...kube.client import MERGE, Api, get_object, try_call

@@ -9,15 +9,15 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from http import HTTPStatus
 
-from nodebake.protocol.approvals import BINDINGS
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.approvals import BINDINGS
 
 from ...backup.object_collector import saved_form
-from ...controller import object_record
 from ...controller.inventory import title
-from ...controller.object_record import ObjectRecord
-from ...controller.server_side_apply import ServerSideApply, revision_of
+from ...controller.objects import object_record
+from ...controller.objects.object_record import ObjectRecord
+from ...controller.objects.server_side_apply import ServerSideApply, revision_of
 from ...kube.client import MERGE, METADATA, Api, ApiError, get_object, try_call
 from .kinds import CLAIM, RUNS_ONCE, kind_of
 

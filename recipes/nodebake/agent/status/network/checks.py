@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from nodebake.protocol import ports
+from nodebake.protocol.machine import ports
 
 from ...host.system import System
 from . import probes, settings, topology

@@ -19,8 +19,9 @@ from ipaddress import IPv4Address
 from itertools import compress
 from typing import NamedTuple
 
-from nodebake.protocol import paths, ports
-from nodebake.protocol.daemons import KUBELET_PORT
+from nodebake.protocol import paths
+from nodebake.protocol.machine import ports
+from nodebake.protocol.machine.daemons import KUBELET_PORT
 from nodebake.protocol.types import Json
 
 from ...host.system import System

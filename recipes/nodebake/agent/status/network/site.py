@@ -13,8 +13,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
-from nodebake.protocol import netplan, paths
-from nodebake.protocol.choices import DHCP, Choices, SiteAddress
+from nodebake.protocol import paths
+from nodebake.protocol.machine import netplan
+from nodebake.protocol.machine.choices import DHCP, Choices, SiteAddress
 
 from ...host import identity
 from ...host.system import System, run

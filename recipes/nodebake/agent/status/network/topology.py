@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import ETCD_PEER_PORT
+from nodebake.protocol.machine.daemons import ETCD_PEER_PORT
 
 from ...host import identity
 from ...host.system import System

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 
-from nodebake.protocol.rollout import Rollout
+from nodebake.protocol.updates.rollout import Rollout
 
 from ...content.client import Client
 from ...etcd import backups
@@ -17,7 +17,8 @@ from ...install import generation_record
 from ...kube.client import ApiError
 from ..coordinator import readiness, transitions
 from ..coordinator.rollout_configmap import RolloutConfigMap
-from . import control, image_plan, node_files, removal_plan, stored_bundles
+from . import control, image_plan, node_files, stored_bundles
+from .objects import removal_plan
 from .offer import kept_open, require_offer
 from .proposal import Options, Proposal
 from .review import Review

@@ -11,8 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.rollout import Assignment, Rollout, RolloutState
-from nodebake.protocol.target import ClusterTarget, latest
+from nodebake.protocol.updates.rollout import Assignment, Rollout, RolloutState
+from nodebake.protocol.updates.target import ClusterTarget, latest
 
 from ...controller.charts import hooks
 from ...host import generations

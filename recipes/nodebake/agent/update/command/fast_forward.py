@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from nodebake.protocol import ancestry, facts
-from nodebake.protocol.ancestry import Head
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.facts import Facts
-from nodebake.protocol.generation_record import GenerationRecord
-from nodebake.protocol.target import ClusterTarget
+from nodebake.protocol.updates import ancestry, facts
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.facts import Facts
+from nodebake.protocol.updates.generation_record import GenerationRecord
+from nodebake.protocol.updates.target import ClusterTarget
 
 from ...host import generations
 from ...host.system import System

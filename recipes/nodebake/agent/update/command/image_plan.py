@@ -7,13 +7,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from nodebake.protocol import image_catalog, paths
-from nodebake.protocol.image_catalog import Catalog
-from nodebake.protocol.payload import mount_point
-from nodebake.protocol.rollout import NEXT_ASSIGNMENTS, Phase, Rollout
+from nodebake.protocol import paths
+from nodebake.protocol.artifacts.payload import mount_point
+from nodebake.protocol.images import image_catalog
+from nodebake.protocol.images.image_catalog import Catalog
+from nodebake.protocol.updates.rollout import NEXT_ASSIGNMENTS, Phase, Rollout
 
 from ...host.system import System
-from ...install import generation_store
+from ...install.store import generation_store
 from ...kube import masters
 from ..coordinator import image_digests
 

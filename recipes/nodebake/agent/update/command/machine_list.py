@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.rotation import Keys
 from nodebake.protocol.typed_json import UnreadableRecord
-from nodebake.protocol.update_round import MachineEntry, UpdateRound
+from nodebake.protocol.updates.generation import Generation, Lineage
+from nodebake.protocol.updates.rotation import Keys
+from nodebake.protocol.updates.update_round import MachineEntry, UpdateRound
 
 from ...content.node_users import USERS_FILE
 from ...controller import inventory

@@ -13,10 +13,10 @@ from functools import partial
 from pathlib import Path
 
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.facts import built_with
-from nodebake.protocol.rollout import Rollout
-from nodebake.protocol.target import Build, ClusterTarget
-from nodebake.protocol.update_round import UpdateRound
+from nodebake.protocol.updates.facts import built_with
+from nodebake.protocol.updates.rollout import Rollout
+from nodebake.protocol.updates.target import Build, ClusterTarget
+from nodebake.protocol.updates.update_round import UpdateRound
 
 from ...backup import node
 from ...content.client import Client
@@ -40,11 +40,11 @@ from . import (
     node_plan,
     plan,
     preflight,
-    removal_plan,
     stored_bundles,
     way_back,
 )
 from .fast_forward import FastForward
+from .objects import removal_plan
 from .offer import check_may_replace, offered, remaining_rounds, require_offer, wait_until_prepared
 from .proposal import Options, Proposal
 from .review import Review

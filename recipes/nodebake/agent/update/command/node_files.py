@@ -12,16 +12,16 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from nodebake.protocol import paths
-from nodebake.protocol.ancestry import FACTS_FILE
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.facts import Facts
-from nodebake.protocol.target import Build
 from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.ancestry import FACTS_FILE
+from nodebake.protocol.updates.facts import Facts
+from nodebake.protocol.updates.target import Build
 
 from ...content.client import Client
 from ...controller import inventory
-from ...controller.checkpoint import Checkpoint, Kind, undo_reader
+from ...controller.objects.checkpoint import Checkpoint, Kind, undo_reader
 from ...host import identity
 from ...host.system import System
 from ...kube import masters

@@ -7,11 +7,11 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.facts import natural_order, ranges
-from nodebake.protocol.rollout import MachineReport
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.facts import natural_order, ranges
+from nodebake.protocol.updates.rollout import MachineReport
 
-from ...controller import object_record
+from ...controller.objects import object_record
 from ...host.log import abbreviate, short_reason
 from ...host.system import System
 from ...kube import masters

@@ -8,11 +8,12 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
-from nodebake.protocol import paths, rotation
+from nodebake.protocol import paths
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.rollout import WORKING_STATES, MachineReport, Phase, Rollout, RolloutState
-from nodebake.protocol.rotation import RotationStep
-from nodebake.protocol.update_round import UpdateRound
+from nodebake.protocol.updates import rotation
+from nodebake.protocol.updates.rollout import WORKING_STATES, MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.updates.rotation import RotationStep
+from nodebake.protocol.updates.update_round import UpdateRound
 
 from ...content.client import Client
 from ...host import generations

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from nodebake.protocol import facts, paths, versions
-from nodebake.protocol.facts import Facts, Topic
-from nodebake.protocol.rollout import MachineReport, Phase, Rollout
-from nodebake.protocol.target import Build, ClusterTarget
-from nodebake.protocol.update_round import UpdateRound
+from nodebake.protocol import paths, versions
+from nodebake.protocol.updates import facts
+from nodebake.protocol.updates.facts import Facts, Topic
+from nodebake.protocol.updates.rollout import MachineReport, Phase, Rollout
+from nodebake.protocol.updates.target import Build, ClusterTarget
+from nodebake.protocol.updates.update_round import UpdateRound
 
 from ...host.log import abbreviate
 from ...host.system import System

@@ -9,11 +9,11 @@ from datetime import UTC, datetime
 
 from nodebake.protocol import paths, versions
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.rollout import MachineReport, Phase, Rollout
-from nodebake.protocol.rotation import RotationStep
-from nodebake.protocol.target import ClusterTarget
 from nodebake.protocol.types import Json
-from nodebake.protocol.update_round import UpdateRound
+from nodebake.protocol.updates.rollout import MachineReport, Phase, Rollout
+from nodebake.protocol.updates.rotation import RotationStep
+from nodebake.protocol.updates.target import ClusterTarget
+from nodebake.protocol.updates.update_round import UpdateRound
 
 from ...controller.inventory_configmap import InventoryRecord
 from ...host.log import abbreviate

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from nodebake.protocol import paths
-from nodebake.protocol.target import ClusterTarget
-from nodebake.protocol.update_round import UpdateRound
+from nodebake.protocol.updates.target import ClusterTarget
+from nodebake.protocol.updates.update_round import UpdateRound
 
 from ...host import identity
 from ...host.system import System

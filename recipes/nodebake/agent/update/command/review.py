@@ -5,18 +5,20 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from nodebake.protocol.facts import removed_kubelets
-from nodebake.protocol.rollout import MachineReport, Rollout
+from nodebake.protocol.updates.facts import removed_kubelets
+from nodebake.protocol.updates.rollout import MachineReport, Rollout
 
 from ...content.client import Client
 from ...host import generations
 from ...host.system import System
 from ..coordinator.rollout_configmap import RolloutConfigMap
-from . import control, image_plan, node_files, node_plan, plan, preflight, removal_plan, volume_plan, way_back
+from . import control, image_plan, node_files, node_plan, plan, preflight, way_back
+from .claims import volume_plan
+from .claims.data_rollback import DataRollback, Scope
 from .confirmation import Risk
-from .data_rollback import DataRollback, Scope
+from .objects import removal_plan
+from .objects.removal_plan import RemovalPlan
 from .proposal import Options, Proposal
-from .removal_plan import RemovalPlan
 
 _RETURNING_ACCESS = Risk("the plan brings back Secrets, permissions or settings", "restore")
 

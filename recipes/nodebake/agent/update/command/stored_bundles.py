@@ -6,8 +6,8 @@ import hashlib
 from collections.abc import Iterator
 
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.target import Build, ClusterTarget
-from nodebake.protocol.update_round import UpdateRound, parse, title
+from nodebake.protocol.updates.target import Build, ClusterTarget
+from nodebake.protocol.updates.update_round import UpdateRound, parse, title
 
 from ...content.client import Client
 from ...content.index import MACHINE_LIST, OFFERED, PREVIOUS, STARTED, bundles_for_catch_up, parse_entries

@@ -6,10 +6,10 @@ import time
 from collections.abc import Callable, Collection, Mapping
 
 from nodebake.protocol import paths, versions
-from nodebake.protocol.ancestry import FACTS_FILE
-from nodebake.protocol.facts import Facts, Topic
-from nodebake.protocol.rollout import MachineReport
-from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.updates.ancestry import FACTS_FILE
+from nodebake.protocol.updates.facts import Facts, Topic
+from nodebake.protocol.updates.rollout import MachineReport
+from nodebake.protocol.updates.target import Build, ClusterTarget
 
 from ...host.log import abbreviate
 from ...host.system import System

@@ -5,13 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 
-from nodebake.protocol import approvals
-from nodebake.protocol.rollout import Rollout
-from nodebake.protocol.target import ClusterTarget
-from nodebake.protocol.update_round import UpdateRound
+from nodebake.protocol.updates import approvals
+from nodebake.protocol.updates.rollout import Rollout
+from nodebake.protocol.updates.target import ClusterTarget
+from nodebake.protocol.updates.update_round import UpdateRound
 
 from ...controller import inventory_configmap, stored_approvals
-from ...controller.apply_report import describe_refusal
+from ...controller.apply.apply_report import describe_refusal
 from ...controller.charts import hooks, managed_releases, releases
 from ...controller.inventory_configmap import InventoryRecord
 from ...etcd.member import removal

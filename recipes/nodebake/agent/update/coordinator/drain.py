@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
 
+from nodebake.protocol.kubernetes.workloads import controller_of
 from nodebake.protocol.types import Json
-from nodebake.protocol.workloads import controller_of
 
 from ...host.log import printable
 from ...kube.client import MERGE, METADATA_LIST, Api, ApiError, get_object

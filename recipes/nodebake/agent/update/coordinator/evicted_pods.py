@@ -1,8 +1,8 @@
 """Create the Pods of the cluster file again after a drain has evicted them. They have no controller that would.
 
 A Pod is saved before its eviction, because a control plane may lack its manifest, for example after a rollback. The
-copy is a Secret like an undo record (controller/checkpoint.py): only administrators can write it, and the next leader
-finds it.
+copy is a Secret like an undo record (controller/objects/checkpoint.py): only administrators can write it, and the
+next leader finds it.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from collections.abc import Collection
 from http import HTTPStatus
 
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.helm_records import REVISION_LABEL
+from nodebake.protocol.kubernetes.helm_records import REVISION_LABEL
 from nodebake.protocol.typed_json import Reader
 from nodebake.protocol.types import Json
 
-from ...controller import object_record, owned_fields
 from ...controller.inventory import title
 from ...controller.inventory_configmap import pack, unpack_record
-from ...controller.object_record import AppliedObject, ObjectRecord
-from ...controller.server_side_apply import MANAGER, ServerSideApply, revision_of
+from ...controller.objects import object_record, owned_fields
+from ...controller.objects.object_record import AppliedObject, ObjectRecord
+from ...controller.objects.server_side_apply import MANAGER, ServerSideApply, revision_of
 from ...host.log import short_reason
 from ...host.system import System
 from ...kube import masters

@@ -1,13 +1,13 @@
 """Let pods use the claims whose data a rollback has returned, as soon as only the earlier code can start.
 
-The operator's command holds these claims and replaces their data before the rollout starts (command/data_rollback.py).
+The operator's command holds these claims and replaces their data before the rollout starts (data_rollback.py).
 """
 
 from __future__ import annotations
 
 import time
 
-from nodebake.protocol.rollout import Rollout
+from nodebake.protocol.updates.rollout import Rollout
 
 from ...backup import downtime, node
 from ...backup.hold_owner import Owner

@@ -11,7 +11,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from nodebake.protocol import image_names, workloads
+from nodebake.protocol.images import image_names
+from nodebake.protocol.kubernetes import workloads
 from nodebake.protocol.types import Json
 
 from ...host.log import printable

@@ -11,9 +11,9 @@ from collections.abc import Iterator, Mapping
 from http import HTTPStatus
 
 from nodebake.protocol import paths
-from nodebake.protocol.rollout import MachineReport, Phase
-from nodebake.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys, RotationStep
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.rollout import MachineReport, Phase
+from nodebake.protocol.updates.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys, RotationStep
 
 from ...host.log import abbreviate, printable
 from ...host.system import System

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from nodebake.protocol import workloads
+from nodebake.protocol.kubernetes import workloads
 from nodebake.protocol.types import Json
 
 from ...kube.client import Api

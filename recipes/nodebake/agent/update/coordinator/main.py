@@ -16,10 +16,17 @@ from dataclasses import replace
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.rollout import Assignment, MachineReport, Rollout, RolloutState, WaitingFor, poll_interval
 from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.types import Json
-from nodebake.protocol.update_round import UpdateRound, parse
+from nodebake.protocol.updates.rollout import (
+    Assignment,
+    MachineReport,
+    Rollout,
+    RolloutState,
+    WaitingFor,
+    poll_interval,
+)
+from nodebake.protocol.updates.update_round import UpdateRound, parse
 
 from ...content.client import Client
 from ...host import generations

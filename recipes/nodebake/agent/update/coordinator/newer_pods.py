@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from http import HTTPStatus
 
-from nodebake.protocol import workloads
+from nodebake.protocol.kubernetes import workloads
 from nodebake.protocol.types import Json
 
-from ...controller import object_record, prune
-from ...controller.data_objects import DataObjects
+from ...controller import prune
 from ...controller.inventory import title
+from ...controller.objects import object_record
+from ...controller.objects.data_objects import DataObjects
 from ...kube.client import MERGE, Api, try_call
 
 _HASH = "pod-template-hash"

@@ -17,17 +17,18 @@ from dataclasses import replace
 from itertools import islice
 from typing import NamedTuple
 
-from nodebake.protocol import workloads
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.rollout import Rollout
-from nodebake.protocol.target import ClusterTarget
+from nodebake.protocol.kubernetes import workloads
 from nodebake.protocol.typed_json import Reader
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.rollout import Rollout
+from nodebake.protocol.updates.target import ClusterTarget
 
-from ...controller import inventory_configmap, object_record
+from ...controller import inventory_configmap
 from ...controller.charts import managed_releases, releases
 from ...controller.charts.stored_release import StoredRelease
 from ...controller.inventory import title
+from ...controller.objects import object_record
 from ...host.log import printable
 from ...host.system import System
 from ...kube import masters

@@ -6,16 +6,17 @@ import time
 from collections.abc import Collection, Generator, Iterator
 from contextlib import suppress
 
-from nodebake.protocol import approvals
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.rollout import Rollout
+from nodebake.protocol.updates import approvals
+from nodebake.protocol.updates.rollout import Rollout
 
-from ...controller import data_objects, inventory_configmap, object_record, prune, stored_approvals
+from ...controller import inventory_configmap, prune, stored_approvals
 from ...controller.charts import leftovers, managed_releases, releases
 from ...controller.charts.records import ReleaseRecords
 from ...controller.charts.stored_release import StoredRelease
-from ...controller.checkpoint import Checkpoint
-from ...controller.data_objects import DataObjects
+from ...controller.objects import data_objects, object_record
+from ...controller.objects.checkpoint import Checkpoint
+from ...controller.objects.data_objects import DataObjects
 from ...kube.client import Api, get_object
 
 NOT_ALLOWED = "etcd was restored, or the cluster has changed, since the plan was confirmed"

@@ -21,10 +21,10 @@ from http import HTTPStatus
 from pathlib import Path
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import API_PORT
-from nodebake.protocol.rollout import CONFIG_MAP, ROLLOUT, Rollout, RolloutState
+from nodebake.protocol.machine.daemons import API_PORT
 from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.rollout import CONFIG_MAP, ROLLOUT, Rollout, RolloutState
 
 from ...host import generations, last_rollout
 from ...host.system import System

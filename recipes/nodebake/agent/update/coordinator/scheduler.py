@@ -9,8 +9,8 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import NamedTuple
 
-from nodebake.protocol import approvals
-from nodebake.protocol.rollout import (
+from nodebake.protocol.updates import approvals
+from nodebake.protocol.updates.rollout import (
     NEXT_ASSIGNMENTS,
     WORKING_STATES,
     Assignment,

@@ -6,15 +6,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.rollout import (
-    TRANSITIONS,
-    Assignment,
-    Rollout,
-    RolloutState,
-    Trigger,
-    WaitingFor,
-)
-from nodebake.protocol.target import ClusterTarget
+from nodebake.protocol.updates.rollout import TRANSITIONS, Assignment, Rollout, RolloutState, Trigger, WaitingFor
+from nodebake.protocol.updates.target import ClusterTarget
 
 START_AGAIN = "On a control plane, continue with `sudo nodebake update reapply`, or undo it with `update rollback`"
 

@@ -19,15 +19,17 @@ from enum import StrEnum
 from pathlib import Path
 
 from nodebake.protocol import paths, versions
+from nodebake.protocol.artifacts.payload import mount_point
 from nodebake.protocol.errors import AgentError, UpdateError
-from nodebake.protocol.payload import mount_point
 from nodebake.protocol.typed_json import Reader
 
 from ...host import files, identity, images, slots
 from ...host.system import System, run
-from ...install import entry, generation_store, transient_unit, version_check
+from ...install import entry, transient_unit
 from ...install.artifact import Reason
-from ...install.generation_store import installed_digest
+from ...install.checks import version_check
+from ...install.store import generation_store
+from ...install.store.generation_store import installed_digest
 from ...kube.client import ApiError
 from ...status import health
 from . import os_trial, renewal

@@ -14,15 +14,15 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import CONTENT
 from nodebake.protocol.errors import InstallError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.machine.daemons import CONTENT
 
 from ...content.index import OFFERED
 from ...host.identity import identity
 from ...host.system import System, run
-from ...install import blobs, generation_store, layers, media, share_payloads
 from ...install.artifact import Artifact, Reason
+from ...install.store import blobs, generation_store, layers, media, share_payloads
 from ..bundle import Bundle, open_bundle
 
 log = logging.getLogger(__name__)

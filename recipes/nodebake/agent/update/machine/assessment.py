@@ -5,10 +5,10 @@ from __future__ import annotations
 import textwrap
 from dataclasses import replace
 
-from nodebake.protocol.restarts import Impact
-from nodebake.protocol.rollout import NEXT_ASSIGNMENTS, Assignment, MachineReport, Phase, Rollout, RolloutState
-from nodebake.protocol.rotation import Keys, RotationStep
-from nodebake.protocol.target import ClusterTarget, Position
+from nodebake.protocol.machine.restarts import Impact
+from nodebake.protocol.updates.rollout import NEXT_ASSIGNMENTS, Assignment, MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.updates.rotation import Keys, RotationStep
+from nodebake.protocol.updates.target import ClusterTarget, Position
 
 from .activation import STABLE_S, Action, Activation, ActivationPhase
 from .convergence import Decision, LocalState, Step, Verdict

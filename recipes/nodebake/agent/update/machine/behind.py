@@ -15,14 +15,15 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
-from nodebake.protocol import ancestry, paths, rotation, versions
-from nodebake.protocol.ancestry import Head
-from nodebake.protocol.daemons import CONTENT_PORT
+from nodebake.protocol import paths, versions
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.generation_record import Finished, GenerationRecord
-from nodebake.protocol.rotation import Keys
-from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.machine.daemons import CONTENT_PORT
+from nodebake.protocol.updates import ancestry, rotation
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.generation import Generation, Lineage
+from nodebake.protocol.updates.generation_record import Finished, GenerationRecord
+from nodebake.protocol.updates.rotation import Keys
+from nodebake.protocol.updates.target import Build, ClusterTarget
 
 from ...etcd import client as etcd
 from ...host import files, generations, identity

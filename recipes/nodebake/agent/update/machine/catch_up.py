@@ -10,11 +10,12 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from nodebake.protocol import paths, rotation, versions
-from nodebake.protocol.ancestry import Head, Relation, relation
+from nodebake.protocol import paths, versions
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.generation_record import Finished, GenerationRecord
-from nodebake.protocol.update_round import UpdateRound
+from nodebake.protocol.updates import rotation
+from nodebake.protocol.updates.ancestry import Head, Relation, relation
+from nodebake.protocol.updates.generation_record import Finished, GenerationRecord
+from nodebake.protocol.updates.update_round import UpdateRound
 
 from ...content.client import ContentError, client_context, local_client
 from ...content.index import FINISHED, STARTED
@@ -23,17 +24,12 @@ from ...helpers import cluster_guard
 from ...host import files, generations
 from ...host.identity import Machine, identity
 from ...host.system import System, run
-from ...install import (
-    accounts,
-    generation_record,
-    generation_store,
-    move_from_0_3,
-    removed_logins,
-    rollback,
-    version_check,
-)
+from ...install import generation_record, move_from_0_3, rollback
 from ...install.artifact import Reason
+from ...install.checks import version_check
 from ...install.entry import activate
+from ...install.logins import accounts, removed_logins
+from ...install.store import generation_store
 from ...kube import api_servers
 from . import activation, behind, new_machine, offers, prepare
 from .new_machine import Installation

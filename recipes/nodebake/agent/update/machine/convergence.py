@@ -12,9 +12,9 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from nodebake.protocol import paths, versions
-from nodebake.protocol.generation import Generation
-from nodebake.protocol.target import REAPPLY, Build, ClusterTarget, Position
-from nodebake.protocol.update_round import SlotContent, UpdateRound
+from nodebake.protocol.updates.generation import Generation
+from nodebake.protocol.updates.target import REAPPLY, Build, ClusterTarget, Position
+from nodebake.protocol.updates.update_round import SlotContent, UpdateRound
 
 from .activation import Activation
 

@@ -6,9 +6,9 @@ import logging
 import socket
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import API_PORT
-from nodebake.protocol.generation_record import Finished
-from nodebake.protocol.rotation import Keys
+from nodebake.protocol.machine.daemons import API_PORT
+from nodebake.protocol.updates.generation_record import Finished
+from nodebake.protocol.updates.rotation import Keys
 
 from ...content.client import Client, ContentError, client_context
 from ...host import identity

@@ -13,15 +13,22 @@ from functools import partial
 from typing import NamedTuple
 
 from nodebake.protocol import paths
-from nodebake.protocol.ancestry import Head
 from nodebake.protocol.errors import AgentError, UpdateError
-from nodebake.protocol.generation_record import GenerationRecord
-from nodebake.protocol.restarts import Impact
-from nodebake.protocol.rollout import MAX_PROBLEM_LENGTH, MachineReport, Phase, Rollout, RolloutState, poll_interval
-from nodebake.protocol.rotation import Keys
-from nodebake.protocol.target import TARGET, ClusterTarget, Position, latest
+from nodebake.protocol.machine.restarts import Impact
 from nodebake.protocol.typed_json import UnreadableRecord
-from nodebake.protocol.update_round import UpdateRound
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.generation_record import GenerationRecord
+from nodebake.protocol.updates.rollout import (
+    MAX_PROBLEM_LENGTH,
+    MachineReport,
+    Phase,
+    Rollout,
+    RolloutState,
+    poll_interval,
+)
+from nodebake.protocol.updates.rotation import Keys
+from nodebake.protocol.updates.target import TARGET, ClusterTarget, Position, latest
+from nodebake.protocol.updates.update_round import UpdateRound
 
 from ...content.client import Client, ContentError
 from ...etcd.client import EtcdError
@@ -30,9 +37,12 @@ from ...host.crypto import verify_manifest
 from ...host.files import write_atomic
 from ...host.log import printable
 from ...host.system import System
-from ...install import accounts, generation_record, generation_store, kept_downloads, removed_logins
+from ...install import generation_record
+from ...install.logins import accounts, removed_logins
+from ...install.store import generation_store, kept_downloads
 from ...kube import api_servers
-from ...status import health, send_diagnosis
+from ...status import health
+from ...status.diagnostics import send_diagnosis
 from ...status.monitor import HealthMonitor
 from .. import progress
 from . import activation, assessment, convergence, local_state, prepare

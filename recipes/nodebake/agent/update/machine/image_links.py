@@ -12,11 +12,11 @@ from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 
 from nodebake.protocol import paths
-from nodebake.protocol.manifest import Part
-from nodebake.protocol.payload import IMAGES
+from nodebake.protocol.artifacts.manifest import Part
+from nodebake.protocol.artifacts.payload import IMAGES
 
 from ...host.system import System
-from ...install import blobs
+from ...install.store import blobs
 
 log = logging.getLogger(__name__)
 

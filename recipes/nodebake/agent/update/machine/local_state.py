@@ -6,13 +6,15 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from nodebake.protocol import paths, versions
-from nodebake.protocol.ancestry import Relation, relation
-from nodebake.protocol.update_round import UpdateRound
+from nodebake.protocol.updates.ancestry import Relation, relation
+from nodebake.protocol.updates.update_round import UpdateRound
 
 from ...host import generations
 from ...host.identity import Machine
 from ...host.system import System
-from ...install import generation_store, rollback, version_check
+from ...install import rollback
+from ...install.checks import version_check
+from ...install.store import generation_store
 from . import activation, os_trial
 from .convergence import LocalState, Software
 

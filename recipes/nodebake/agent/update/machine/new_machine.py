@@ -12,17 +12,18 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from nodebake.protocol import paths
-from nodebake.protocol.ancestry import Head, combine
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.generation import Generation
-from nodebake.protocol.target import latest
+from nodebake.protocol.updates.ancestry import Head, combine
+from nodebake.protocol.updates.generation import Generation
+from nodebake.protocol.updates.target import latest
 
 from ...content.client import Client
 from ...content.index import FINISHED
 from ...host import files, generations, slots
 from ...host.identity import Machine
 from ...host.system import System
-from ...install import generation_record, generation_store, rollback
+from ...install import generation_record, rollback
+from ...install.store import generation_store
 from . import activation, convergence, local_state, os_trial, prepare
 from .convergence import Bundles, LocalState, Step
 from .offers import Offer

@@ -19,8 +19,8 @@ from typing import NamedTuple
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.target import TARGET, ClusterTarget
-from nodebake.protocol.update_round import UpdateRound
+from nodebake.protocol.updates.target import TARGET, ClusterTarget
+from nodebake.protocol.updates.update_round import UpdateRound
 
 from ...content.client import Client, client_context
 from ...content.index import BUNDLES, PREVIOUS

@@ -13,17 +13,18 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-from nodebake.protocol import interfaces, kernel_memory, os_image, paths
-from nodebake.protocol.choices import Choices
+from nodebake.protocol import os_image, paths
+from nodebake.protocol.artifacts.installer_settings import needed_memory_mib
+from nodebake.protocol.artifacts.manifest import Part
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.installer_settings import needed_memory_mib
-from nodebake.protocol.manifest import Part
-from nodebake.protocol.update_round import SlotContent
+from nodebake.protocol.machine import interfaces, kernel_memory
+from nodebake.protocol.machine.choices import Choices
+from nodebake.protocol.updates.update_round import SlotContent
 
 from ...host import files, identity, mirror, slots
 from ...host.slots import RunningOs
 from ...host.system import System, run
-from ...install import preflight
+from ...install.checks import preflight
 
 log = logging.getLogger(__name__)
 

@@ -11,34 +11,27 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from nodebake.protocol import ancestry, paths, rotation, versions
-from nodebake.protocol.ancestry import Head
-from nodebake.protocol.daemons import CONTENT_PORT
+from nodebake.protocol import paths, versions
+from nodebake.protocol.artifacts.manifest import Part
+from nodebake.protocol.artifacts.payload import mount_point
 from nodebake.protocol.errors import InstallError, UpdateError
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.manifest import Part
-from nodebake.protocol.payload import mount_point
-from nodebake.protocol.restarts import Impact
-from nodebake.protocol.update_round import SlotContent, UpdateRound
+from nodebake.protocol.machine.daemons import CONTENT_PORT
+from nodebake.protocol.machine.restarts import Impact
+from nodebake.protocol.updates import ancestry, rotation
+from nodebake.protocol.updates.ancestry import Head
+from nodebake.protocol.updates.update_round import SlotContent, UpdateRound
 
 from ...content.client import Client, ContentError, NotFoundError
 from ...host import files, generations, identity, images, systemd
 from ...host.crypto import decrypt
 from ...host.system import System
-from ...install import (
-    blobs,
-    changes,
-    disks,
-    entry,
-    generation_record,
-    generation_store,
-    kept_downloads,
-    layers,
-    rollback,
-    version_check,
-)
+from ...install import changes, entry, generation_record, rollback
 from ...install.artifact import Artifact
+from ...install.checks import version_check
 from ...install.fetch import Servers
+from ...install.filesystems import disks
+from ...install.store import blobs, generation_store, kept_downloads, layers
 from . import image_links, os_trial
 from .convergence import Bundles, LocalState, Step
 

@@ -10,8 +10,8 @@ import json
 import logging
 from typing import Any, NamedTuple
 
-from nodebake.protocol.rollout import PROBE, PROBE_LABEL
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.rollout import PROBE, PROBE_LABEL
 
 from ...host import identity
 from ...host.system import System

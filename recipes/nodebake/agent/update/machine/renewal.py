@@ -11,8 +11,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import NETWORK_POLICIES
 from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.machine.daemons import NETWORK_POLICIES
 from nodebake.protocol.types import Json
 
 from ...host import files, identity, systemd

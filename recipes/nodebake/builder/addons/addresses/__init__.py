@@ -2,7 +2,7 @@
 
 from nodebake.builder.addons.addon import Addon
 from nodebake.builder.addons.addresses import objects, rules
-from nodebake.protocol.ports import Port
+from nodebake.protocol.machine.ports import Port
 
 ADDON = Addon(
     key="serviceAddresses",

@@ -2,7 +2,7 @@
 
 from nodebake.builder.addons.addon import Addon
 from nodebake.builder.addons.ingress import objects, rules
-from nodebake.protocol.ports import Port
+from nodebake.protocol.machine.ports import Port
 
 ADDON = Addon(
     key="ingress",

@@ -2,7 +2,7 @@
 
 from nodebake.builder.addons.addon import Addon
 from nodebake.builder.addons.metrics import objects
-from nodebake.protocol.ports import KUBELET
+from nodebake.protocol.machine.ports import KUBELET
 
 ADDON = Addon(
     key="metricsServer",

@@ -7,7 +7,7 @@ from nodebake.builder.addons import parts
 from nodebake.builder.addons.parts import READ, Inputs
 from nodebake.builder.model.resources import RBAC, grant, resource, rule
 from nodebake.builder.util.compact_json import Object
-from nodebake.protocol.parts import FRONT_PROXY_CA, KUBELET_CA, READER_LABEL
+from nodebake.protocol.artifacts.parts import FRONT_PROXY_CA, KUBELET_CA, READER_LABEL
 
 NAME = "metrics-server"
 HOME = "nodebake-metrics"

@@ -8,7 +8,7 @@ from nodebake.builder.model import sizing
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.findings import Finding
 from nodebake.builder.util.warning_kinds import Kind
-from nodebake.protocol.quantities import to_bytes
+from nodebake.protocol.kubernetes.quantities import to_bytes
 
 _MANY_NODES = 1_000
 

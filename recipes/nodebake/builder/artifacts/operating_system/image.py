@@ -29,7 +29,8 @@ from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.progress import Advance
-from nodebake.protocol import disk_layout, os_image
+from nodebake.protocol import os_image
+from nodebake.protocol.artifacts import disk_layout
 
 SECTION = "os"  # of the lock file
 LARGEST_SLOT = disk_layout.ESP_SIZE // 2 - (32 << 20)  # bytes; the rest is for the boot loaders and FAT's tables

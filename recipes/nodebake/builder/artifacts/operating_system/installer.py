@@ -11,7 +11,7 @@ from nodebake.builder.util.installation import PACKAGE
 @cache
 def archive() -> bytes:
     """Return installer.img, a cpio archive that GRUB appends to the initrd. It is the same for all clusters."""
-    modules = [*PACKAGE.glob("installer/*.py"), *PACKAGE.glob("protocol/*.py")]
+    modules = [*PACKAGE.glob("installer/*.py"), *PACKAGE.glob("protocol/**/*.py")]
     files = [File(f"/installer/nodebake/{path.relative_to(PACKAGE)}", source=path) for path in modules]
     return cpio.pack([*files, *overlays.render(overlays.OVERLAYS / overlays.INSTALLER, {})])
 

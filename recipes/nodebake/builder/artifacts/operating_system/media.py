@@ -9,8 +9,8 @@ from nodebake.builder.artifacts.operating_system import image, installer
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.formats.archive import Blob
 from nodebake.protocol import os_image
-from nodebake.protocol.installer_settings import ARCHIVE
-from nodebake.protocol.manifest import Part
+from nodebake.protocol.artifacts.installer_settings import ARCHIVE
+from nodebake.protocol.artifacts.manifest import Part
 
 LABEL = "nodebake-boot"
 GRUB_CONFIG = "EFI/debian/grub.cfg"

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from nodebake.builder.addons.storage.objects import STORAGE_CLASS
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render.kinds import values_at
-from nodebake.protocol.quantities import to_bytes
+from nodebake.protocol.kubernetes.quantities import to_bytes
 from nodebake.protocol.types import Json
 
 STORAGE_KINDS = ("StorageClass", "PersistentVolume", "DaemonSet")

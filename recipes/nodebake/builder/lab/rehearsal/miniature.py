@@ -8,7 +8,7 @@ from ipaddress import IPv4Address
 
 from nodebake.builder.model.cluster import SCALES, BackupTarget, Cluster, Endpoint, Link, Node
 from nodebake.builder.model.machine import MachineSettings
-from nodebake.protocol.netplan import AUTOMATIC_CARD
+from nodebake.protocol.machine.netplan import AUTOMATIC_CARD
 
 _MAX_WORKERS = 3
 # Prefixes of the kubelet's fields that describe the site's hardware. With them, the kubelet may not start on this host.

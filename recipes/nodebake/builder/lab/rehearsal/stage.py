@@ -22,8 +22,8 @@ from nodebake.builder.lab.rehearsal.verdicts import SiteState, Snapshot, Status,
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import abbreviate
-from nodebake.protocol.rollout import CONFIG_MAP
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.rollout import CONFIG_MAP
 
 _LOG_LINES = 10
 _POLL_S = 3

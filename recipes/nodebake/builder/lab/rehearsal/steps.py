@@ -12,8 +12,8 @@ from nodebake.builder.lab.rehearsal.settling import Settling
 from nodebake.builder.lab.rehearsal.stage import Stage
 from nodebake.builder.lab.rehearsal.verdicts import ROLLOUT, SiteState, Snapshot, Status, Verdict, job_of, title_of
 from nodebake.builder.render.kinds import values_at
-from nodebake.protocol.rollout import RolloutState
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates.rollout import RolloutState
 
 Rows = dict[str, Verdict]  # by title
 _STUCK_S = 30  # without progress, as long as a rollout waits for a pod to be stable

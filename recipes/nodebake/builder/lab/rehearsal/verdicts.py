@@ -13,15 +13,15 @@ from math import ceil
 from typing import NamedTuple
 
 from nodebake.builder.addons.storage.objects import STORAGE_CLASS
-from nodebake.builder.checks.named_images import references
+from nodebake.builder.checks.objects.named_images import references
 from nodebake.builder.lab.rehearsal import dead_ends, placement
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.resources import ADDON_LABEL
-from nodebake.protocol import workloads
-from nodebake.protocol.image_names import containerd_name, is_valid, parse
-from nodebake.protocol.rollout import CONFIG_MAP, PROBE, Rollout
+from nodebake.protocol.images.image_names import containerd_name, is_valid, parse
+from nodebake.protocol.kubernetes import workloads
+from nodebake.protocol.kubernetes.workloads import condition, container_statuses, seconds
 from nodebake.protocol.types import Json
-from nodebake.protocol.workloads import condition, container_statuses, seconds
+from nodebake.protocol.updates.rollout import CONFIG_MAP, PROBE, Rollout
 
 ROLLOUT = "nodebake update"  # the title of the row for the update and its rollback
 _STARTING = (None, "ContainerCreating", "PodInitializing")

@@ -8,8 +8,8 @@ from urllib.parse import urlsplit
 
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian import mirrors
-from nodebake.builder.sources.http_client import tls_context
-from nodebake.builder.sources.logins import find_login
+from nodebake.builder.sources.http.http_client import tls_context
+from nodebake.builder.sources.http.logins import find_login
 from nodebake.builder.util import certificate_files
 from nodebake.builder.util.errors import BakeError
 

@@ -27,8 +27,8 @@ from nodebake.builder.model.cluster import Arch, Cluster
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.cache import Cache
 from nodebake.builder.sources.debian import access, mirrors
-from nodebake.builder.sources.download import WrongBytes, at_mirror_of_host
-from nodebake.builder.sources.http_client import Unreachable
+from nodebake.builder.sources.http.download import WrongBytes, at_mirror_of_host
+from nodebake.builder.sources.http.http_client import Unreachable
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.locks import locked

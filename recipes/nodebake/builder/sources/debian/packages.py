@@ -18,7 +18,7 @@ from nodebake.builder.model.files import Fetched, Origin
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian import apt
 from nodebake.builder.sources.debian.apt import Deb, Scope
-from nodebake.builder.sources.http_client import NotServed
+from nodebake.builder.sources.http.http_client import NotServed
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file

@@ -17,8 +17,8 @@ from nodebake.builder.sources.oci.registry import MANIFEST
 from nodebake.builder.util.compact_json import canonical_json
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file, sha256_of
-from nodebake.protocol.image_archive import ArchivedImage, check_name
-from nodebake.protocol.image_names import containerd_names, parse
+from nodebake.protocol.images.image_archive import ArchivedImage, check_name
+from nodebake.protocol.images.image_names import containerd_names, parse
 from nodebake.protocol.untrusted import InvalidArchive
 
 _CONFIG = "application/vnd.oci.image.config.v1+json"

@@ -10,12 +10,12 @@ from typing import Any, get_args
 
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.http_client import NotServed
+from nodebake.builder.sources.http.http_client import NotServed
 from nodebake.builder.sources.oci.registry import MANIFEST, Registry
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import untrusted
-from nodebake.protocol.image_archive import is_container_image, manifest_for
-from nodebake.protocol.image_names import parse, server_of
+from nodebake.protocol.images.image_archive import is_container_image, manifest_for
+from nodebake.protocol.images.image_names import parse, server_of
 
 MALFORMED = (ValueError, LookupError, TypeError, AttributeError)  # raised by reading JSON of an unexpected shape
 MAX_MANIFESTS = 1000  # of one artifact; nested indices could have any number

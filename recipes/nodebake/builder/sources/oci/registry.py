@@ -11,8 +11,8 @@ from typing import Literal
 from urllib.parse import urlsplit
 
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.download import NETWORK_CHUNK, fetch, fetch_page, locate
-from nodebake.builder.sources.http_client import (
+from nodebake.builder.sources.http.download import NETWORK_CHUNK, fetch, fetch_page, locate
+from nodebake.builder.sources.http.http_client import (
     DENIED,
     HttpClient,
     NotServed,
@@ -21,7 +21,7 @@ from nodebake.builder.sources.http_client import (
     origin_of,
     same_origin,
 )
-from nodebake.builder.sources.logins import TOKEN_USER, Login, find_login, login_remedy, rate_limit_remedy
+from nodebake.builder.sources.http.logins import TOKEN_USER, Login, find_login, login_remedy, rate_limit_remedy
 from nodebake.protocol import untrusted
 
 MANIFEST = "application/vnd.oci.image.manifest.v1+json"

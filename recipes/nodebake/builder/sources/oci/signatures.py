@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 
 from nodebake.builder.model.files import Image
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.http_client import NotServed
+from nodebake.builder.sources.http.http_client import NotServed
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.sources.oci.assemble import from_artifact
 from nodebake.builder.sources.oci.pull import MALFORMED, MAX_MANIFESTS, Blob, has_manifest, pull_artifact, registry_of
@@ -26,7 +26,7 @@ from nodebake.builder.sources.oci.registry import INDEX, Registry
 from nodebake.builder.util.compact_json import canonical_json
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import untrusted
-from nodebake.protocol.image_names import parse
+from nodebake.protocol.images.image_names import parse
 from nodebake.protocol.types import Json
 
 SECTION = "signatures"  # of the lock file: "REPOSITORY@DIGEST by KEY" -> digests of the signatures' manifests

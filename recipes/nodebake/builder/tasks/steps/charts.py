@@ -7,9 +7,10 @@ from typing import Any
 
 from nodebake.builder import addons
 from nodebake.builder.addons import HELM
-from nodebake.builder.checks import api_server, prerequisites
-from nodebake.builder.checks import charts as chart_checks
-from nodebake.builder.checks.notes import Notes
+from nodebake.builder.checks.objects import prerequisites
+from nodebake.builder.checks.trial_install import api_server
+from nodebake.builder.checks.trial_install import charts as chart_checks
+from nodebake.builder.checks.trial_install.notes import Notes
 from nodebake.builder.formats import helm
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.files import NamedImage

@@ -4,7 +4,8 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 
 from nodebake.builder.artifacts import layers
-from nodebake.builder.checks import named_images, system_image
+from nodebake.builder.checks import system_image
+from nodebake.builder.checks.objects import named_images
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import Fetched
 from nodebake.builder.sources import records

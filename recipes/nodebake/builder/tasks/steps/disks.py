@@ -16,9 +16,9 @@ from nodebake.builder.tasks.steps.step import MachineStep
 from nodebake.builder.util.atomic import atomic_write
 from nodebake.builder.util.errors import BakeError, reported_for
 from nodebake.protocol import os_image
-from nodebake.protocol.manifest import ManifestKind
-from nodebake.protocol.media import check_archive
-from nodebake.protocol.netplan import AUTOMATIC_CARD
+from nodebake.protocol.artifacts.manifest import ManifestKind
+from nodebake.protocol.artifacts.media import check_archive
+from nodebake.protocol.machine.netplan import AUTOMATIC_CARD
 
 
 class Disks(MachineStep):

@@ -25,7 +25,7 @@ from nodebake.builder.tasks.nodefiles import built_payload
 from nodebake.builder.tasks.steps.step import ClusterStep, PayloadKey, PayloadStep
 from nodebake.builder.util import atomic
 from nodebake.builder.util.hashing import sha256_of
-from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.updates.generation import Generation, Lineage
 
 
 class Payloads(PayloadStep):

@@ -17,7 +17,7 @@ from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.tasks.steps.charts import images_of_charts
 from nodebake.builder.tasks.steps.step import ArchitectureStep, PayloadKey, PayloadStep
 from nodebake.builder.util.installation import PACKAGE
-from nodebake.protocol.image_names import containerd_names
+from nodebake.protocol.images.image_names import containerd_names
 
 
 class Binaries(ArchitectureStep):

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from nodebake.agent.etcd.member.decide import Enrol, KeepRunning, Remove, Search, Start, StoreRecord, Wait, decide
 from nodebake.agent.etcd.member.state import ListedMember, MemberRecord, MemberState, Origin, Quorum
-from nodebake.protocol.ancestry import Head
+from nodebake.protocol.updates.ancestry import Head
 from tests.support.generations import ADOPTION, FIRST, FORK, NEWEST
 
 ROSTER = {name: f"https://{name}:2380" for name in "abc"}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodebake.protocol.image_names import containerd_name, containerd_names, parse, server_of
+from nodebake.protocol.images.image_names import containerd_name, containerd_names, parse, server_of
 
 DIGEST = f"sha256:{'a' * 64}"
 

@@ -1,0 +1,1 @@
+"""Let machines join the cluster: bootstrap tokens, certificate requests, labels and quotas."""

@@ -1,0 +1,1 @@
+"""Refuse an artifact that does not fit this machine or its cluster, before anything changes."""

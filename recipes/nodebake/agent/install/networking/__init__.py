@@ -1,0 +1,1 @@
+"""Apply and check the network settings of a running machine."""

@@ -1,0 +1,1 @@
+"""Obtain and keep a machine's blobs, layers and generations."""

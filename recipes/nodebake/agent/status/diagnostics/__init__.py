@@ -1,0 +1,1 @@
+"""Write and send the diagnostic archives of `nodebake diagnose`, without secrets."""

@@ -1,0 +1,1 @@
+"""The formats of signed manifests, payloads and installation media, and the disk that the installer writes."""

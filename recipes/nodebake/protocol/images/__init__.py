@@ -1,0 +1,1 @@
+"""The names, archives and catalogs of container images."""

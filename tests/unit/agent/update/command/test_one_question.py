@@ -1,0 +1,85 @@
+"""A plan names all risks that it can know, and asks once. Scripts may still give one answer in each line."""
+
+import io
+from dataclasses import replace
+
+import pytest
+
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.updates.rollout import MachineReport, Phase
+from nodebake.protocol.updates.rotation import CA, Keys, RotationStep
+from tests.support.claim_data import ClaimData
+from tests.support.coordinator import Cluster
+from tests.support.generations import FIRST, child
+from tests.support.plans import Site
+
+Output = pytest.CaptureFixture[str]
+SECOND = child(FIRST, 2)
+THIRD = child(SECOND, 3)
+
+
+@pytest.fixture
+def site(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Site:
+    return Site(cluster, monkeypatch)
+
+
+@pytest.fixture
+def data(site: Site, monkeypatch: pytest.MonkeyPatch) -> ClaimData:
+    """Claims with a backup target, in a cluster whose second generation has not touched them."""
+    data = ClaimData(site, monkeypatch)
+    data.add_target()
+    namespaces = site.objects.namespaces
+    site.objects.namespaces = set()
+    site.finish(SECOND)
+    site.objects.namespaces = namespaces
+    return data
+
+
+def add_risks(site: Site, *risks: str) -> None:
+    if "skipped copy" in risks:
+        site.manifest = replace(site.manifest, keys=Keys(("a",), (CA,), RotationStep.TRUST))
+    if "lost way back" in risks:
+        site.readiness.unstable.return_value = ["Deployment.apps shop/web (pod web-1: CrashLoopBackOff)"]
+        site.cluster.reports["worker-1"] = MachineReport(phase=Phase.READY, overwrites_way_back=True)
+
+
+@pytest.mark.usefixtures("data")
+def test_two_risks_make_one_question(site: Site, monkeypatch: pytest.MonkeyPatch, capsys: Output) -> None:
+    add_risks(site, "skipped copy", "lost way back")
+    site.update(THIRD, dry_run=True)
+    assert capsys.readouterr().out.count("\nRISK: ") == 2
+    monkeypatch.setattr("sys.stdin", io.StringIO("proceed continue\n"))
+    site.update(THIRD, yes=False)
+    output = capsys.readouterr().out
+    assert "Start the update? To agree, type `proceed continue`: " in output and output.count("type `") == 1
+    assert site.target.build.number == 3
+
+
+@pytest.mark.parametrize(
+    ("risks", "yes", "typed", "starts"),
+    [
+        ([], False, "y\n", True),
+        (["skipped copy"], True, "continue\n", True),
+        (["skipped copy"], False, "y\ncontinue\n", True),
+        (["skipped copy"], False, "y\ny\n", False),
+        (["failed copy"], False, "y\ncontinue\n", True),
+        (["lost way back"], True, "continue\n", False),
+        (["lost way back", "skipped copy"], True, "proceed\ncontinue\n", True),
+        (["lost way back", "skipped copy"], True, "proceed\n", False),
+        (["lost way back", "failed copy"], True, "proceed\ncontinue\n", True),
+        (["lost way back", "failed copy"], True, "proceed\n", False),
+    ],
+)
+def test_the_answers_of_scripts_for_0_4_keep_their_meaning(
+    site: Site, data: ClaimData, risks: list[str], yes: bool, typed: str, starts: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_risks(site, *risks)
+    if "failed copy" in risks:
+        data.target_problem = data.clone_problem = "full"
+    monkeypatch.setattr("sys.stdin", io.StringIO(typed))
+    if starts:
+        site.update(THIRD, yes=yes)
+    else:
+        with pytest.raises(UpdateError, match="--yes is not enough"):
+            site.update(THIRD, yes=yes)
+    assert site.target.build.number == (3 if starts else 2)
