@@ -128,7 +128,7 @@ def compare(folder: Path, programs: Path, machines: int, activation_s: float) ->
 
     def run_round(name: str, source: Path) -> tuple[list[Goal], dict[str, str]]:
         (folder / name).mkdir()
-        script = Path(__file__).with_name("rollout_round.py")
+        script = source / "tests/bench/rollout_round.py"  # each release's script imports its own helpers
         arguments = map(str, (script, folder / name, programs, machines, activation_s))
         environment = {**os.environ, "PYTHONPATH": f"{source}/recipes:{source}"}
         subprocess.run([sys.executable, "-P", *arguments], cwd=source, env=environment, check=True)

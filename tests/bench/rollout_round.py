@@ -1,4 +1,4 @@
-"""One round of rollout.py. It imports product and benchmark from PYTHONPATH, which may name the previous release."""
+"""One round of rollout.py. The next release runs this file too, so keep its arguments and its result.json."""
 
 import json
 import resource
