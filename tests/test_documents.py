@@ -14,9 +14,9 @@ from nodebake.builder.sources.components import load_components
 from nodebake.protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
 from nodebake.protocol.paths import RUNBOOK
 from nodebake.protocol.versions import NODEBAKE_VERSION
-from tests.lab.previous_release import PREVIOUS
-from tests.support import command_reference, runbook
-from tests.support.runbook import DOCS
+from tests.support.compatibility.previous_release import PREVIOUS
+from tests.support.manual import command_reference, runbook
+from tests.support.manual.runbook import DOCS
 
 ROOT = Path(__file__).parent.parent
 CHANGELOG = ROOT / ".github" / "CHANGELOG.md"

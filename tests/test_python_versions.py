@@ -8,7 +8,7 @@ from collections import defaultdict
 from pathlib import Path
 
 from nodebake.builder.util.installation import PACKAGE
-from tests.support.machine_python import OLDEST_VERSION, ON_DEBIAN_13, ON_OWN_PYTHON, PAYLOAD_VERSION, PLUGIN
+from tests.support.machines.machine_python import OLDEST_VERSION, ON_DEBIAN_13, ON_OWN_PYTHON, PAYLOAD_VERSION, PLUGIN
 
 ROOT = Path(__file__).parent.parent
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.machine_python import OLDEST_VERSION, ON_OWN_PYTHON, PAYLOAD_VERSION, PLUGIN
+from tests.support.machines.machine_python import OLDEST_VERSION, ON_OWN_PYTHON, PAYLOAD_VERSION, PLUGIN
 
 ROOT = Path(__file__).parent.parent
 BIN = Path(sys.executable).parent

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import yaml
 
-from tests.support import runbook
+from tests.support.manual import runbook
 
 TESTS = Path(__file__).parent
 MODEL = runbook.section("threat-model")
@@ -35,7 +35,7 @@ def sections(marker: str) -> list[tuple[str, str]]:
 
 def test_every_test_that_it_names_exists() -> None:
     assert [test for tests in PROOFS.values() for test in tests if not exists(test)] == []
-    assert not exists("lab/test_stolen.py::test_nothing")
+    assert not exists("lab/security/test_stolen.py::test_nothing")
     assert not exists("no.py::test_x")
 
 

@@ -27,11 +27,11 @@ from nodebake.builder.util.errors import BakeError
 from tests.bench import kubeadm, measure, table, watcher
 from tests.bench.measure import Goal, Times
 from tests.conftest import ROOT, Project, copy_project
-from tests.lab import checks, workload
-from tests.lab.lab import Lab
-from tests.lab.machine import Machine
-from tests.lab.scenario import MESSAGES
-from tests.support.cluster_files import merged
+from tests.lab.harness import checks, workload
+from tests.lab.harness.lab import Lab
+from tests.lab.harness.machine import Machine
+from tests.lab.harness.scenario import MESSAGES
+from tests.support.builder.cluster_files import merged
 
 # File of tests/lab/clusters -> its title, and the goal as a multiple of kubeadm's time
 CLUSTERS = {"single": ("one machine", 0.7), "ha": ("3 + 3 machines at once", 1)}

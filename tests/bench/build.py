@@ -11,7 +11,7 @@ from tests.bench import measure
 from tests.bench.measure import Floor, Goal, Run
 from tests.bench.table import Result, written
 from tests.conftest import REMEMBERED, ROOT, Project, copy_project
-from tests.support.artifacts import layer_files
+from tests.support.builder.artifacts import layer_files
 
 CLUSTER = "ha"
 

@@ -11,10 +11,10 @@ from nodebake.protocol.machine import restarts
 from tests.bench import images, measure
 from tests.bench.comparison import LIMIT
 from tests.conftest import ROOT, copy_project
-from tests.lab.previous_release import PREVIOUS
-from tests.support import cluster_files
-from tests.support.doit_runs import BuildHost, last_bundle, size_with_blobs
-from tests.support.software_changes import AGENT_MODULE, add_line, installed_files, release_patch, write_image
+from tests.support.builder import cluster_files
+from tests.support.builder.doit_runs import BuildHost, last_bundle, size_with_blobs
+from tests.support.compatibility.previous_release import PREVIOUS
+from tests.support.updates.software_changes import AGENT_MODULE, add_line, installed_files, release_patch, write_image
 
 MB = 1_000_000
 ROUNDS = 3

@@ -14,10 +14,10 @@ from tests.bench.comparison import RESULTS
 from tests.bench.sites import with_own_cache
 from tests.bench.stopwatch import SIZES, Case, Reference, Shell, Stopwatch
 from tests.conftest import copy_project
-from tests.support import charts
-from tests.support.cluster_files import edit
-from tests.support.doit_runs import add_cluster
-from tests.support.software_changes import write_image
+from tests.support.applications import charts
+from tests.support.builder.cluster_files import edit
+from tests.support.builder.doit_runs import add_cluster
+from tests.support.updates.software_changes import write_image
 
 MACHINES = 6
 OBJECTS = 20

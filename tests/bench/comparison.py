@@ -11,7 +11,7 @@ from statistics import median
 from tests.bench import measure, table
 from tests.bench.measure import Goal
 from tests.conftest import ROOT, Project, copy_project
-from tests.lab import previous_release
+from tests.support.compatibility import previous_release
 
 RESULTS = ROOT / "build" / "bench"
 CURRENT = "working tree"

@@ -8,7 +8,7 @@ from pathlib import Path
 from tests.bench import measure
 from tests.bench.comparison import LIMIT
 from tests.conftest import ROOT, copy_project
-from tests.lab.previous_release import PREVIOUS
+from tests.support.compatibility.previous_release import PREVIOUS
 
 COMMANDS = f"{sys.executable} -m venv .venv && .venv/bin/pip install -q -e . && .venv/bin/doit source=modules"
 

@@ -33,8 +33,9 @@ from nodebake.builder.sources.golang import native_arch
 from tests.bench import table
 from tests.bench.measure import Goal
 from tests.conftest import ROOT, copy_project
-from tests.support import plane, samples
-from tests.support.layout import Running, on_loopback
+from tests.support import samples
+from tests.support.kubernetes import plane
+from tests.support.machines.layout import Running, on_loopback
 
 MACHINES = 5_000
 AT_ONCE = 48  # machines that wait for an answer at the same time

@@ -19,9 +19,9 @@ from nodebake.builder.lab import cgroups, host
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import paths
 from tests.conftest import ROOT, copy_project
-from tests.lab import checks
-from tests.lab.lab import Lab
-from tests.lab.machine import Machine
+from tests.lab.harness import checks
+from tests.lab.harness.lab import Lab
+from tests.lab.harness.machine import Machine
 
 ROLES = ("control-plane", "worker")
 PODS = "pods"

@@ -19,9 +19,9 @@ from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.sources import binaries, golang
 from nodebake.builder.sources.components import load_components
 from nodebake.builder.sources.records import read_fetched
-from tests.lab.lab import Lab
-from tests.lab.machine import Machine
-from tests.lab.workload import write_image
+from tests.lab.harness.lab import Lab
+from tests.lab.harness.machine import Machine
+from tests.lab.harness.workload import write_image
 
 _PACKAGE = "k8s.io/kubernetes/cmd/kubeadm"
 _STATIC_PODS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler")

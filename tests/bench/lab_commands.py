@@ -9,8 +9,8 @@ from pathlib import Path
 from tests.bench.comparison import RESULTS
 from tests.bench.stopwatch import SIZES, USUAL, Case, Shell, Stopwatch
 from tests.conftest import copy_project
-from tests.lab import workload
-from tests.support.doit_runs import add_cluster
+from tests.lab.harness import workload
+from tests.support.builder.doit_runs import add_cluster
 
 FILES = 100  # of 10 kB, in each claim
 CONFIG_MAPS = 20  # in each namespace

@@ -11,10 +11,11 @@ from tests.bench import comparison, measure, scale, table
 from tests.bench.comparison import CURRENT, LIMIT, PREVIOUS, TOTAL, Seconds
 from tests.bench.measure import Goal
 from tests.conftest import Project
-from tests.support import charts, upstream
-from tests.support.cluster_files import edit
-from tests.support.doit_runs import BuildHost
-from tests.support.software_changes import write_image
+from tests.support import upstream
+from tests.support.applications import charts
+from tests.support.builder.cluster_files import edit
+from tests.support.builder.doit_runs import BuildHost
+from tests.support.updates.software_changes import write_image
 
 CHARTS = 10
 WORKERS = 5_000

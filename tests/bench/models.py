@@ -11,9 +11,9 @@ from statistics import median
 from tests.bench import measure, table
 from tests.bench.measure import Goal, Run
 from tests.conftest import ROOT, copy_project
-from tests.support.cluster_files import edit
-from tests.support.doit_runs import BuildHost, last_bundle, size_with_blobs
-from tests.support.image_archives import docker, tar_of
+from tests.support.builder.cluster_files import edit
+from tests.support.builder.doit_runs import BuildHost, last_bundle, size_with_blobs
+from tests.support.images.image_archives import docker, tar_of
 
 MB = 1_000_000
 SHARDS = 4

@@ -8,8 +8,8 @@ from tests.bench import lab_commands
 from tests.bench.measure import Times
 from tests.bench.stopwatch import LARGE, SIZES, Case, Reference, Shell, Stopwatch
 from tests.conftest import Project
-from tests.support.doit_runs import BuildHost
-from tests.support.software_changes import write_image
+from tests.support.builder.doit_runs import BuildHost
+from tests.support.updates.software_changes import write_image
 
 IMAGE_BYTES = 20_000_000
 

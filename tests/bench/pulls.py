@@ -23,8 +23,8 @@ from nodebake.protocol.images.image_catalog import BakedBlob, Catalog
 from nodebake.protocol.machine.daemons import CONTENT_PORT
 from tests.bench import flood, table
 from tests.bench.measure import Goal
-from tests.support import content
-from tests.support.layout import Layout, Running
+from tests.support.content_service import content
+from tests.support.machines.layout import Layout, Running
 
 NODES = 1_000
 _LAYER_BYTES = 32 << 20

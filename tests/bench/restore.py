@@ -9,9 +9,9 @@ from nodebake.builder.lab import host
 from tests.bench import table
 from tests.bench.comparison import RESULTS
 from tests.bench.measure import Goal, sync_pending
-from tests.lab import bank, lost_site
-from tests.lab.lost_site import MOUNT_POINT, Site
-from tests.lab.scenario import Baker
+from tests.lab.backup import bank, lost_site
+from tests.lab.backup.lost_site import MOUNT_POINT, Site
+from tests.lab.harness.scenario import Baker
 
 SCALE = 135  # of pgbench, whose tables take about 15 MB for each unit
 GOAL_S = 30 * 60

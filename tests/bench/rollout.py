@@ -46,10 +46,11 @@ from nodebake.protocol.updates.update_round import MachineEntry, UpdateRound
 from tests.bench import flood, table
 from tests.bench.measure import Goal
 from tests.conftest import ROOT
-from tests.lab.previous_release import PREVIOUS
-from tests.support import content, plane
-from tests.support.layout import Running
-from tests.support.machine_reports import report_body
+from tests.support.compatibility.previous_release import PREVIOUS
+from tests.support.content_service import content
+from tests.support.content_service.machine_reports import report_body
+from tests.support.kubernetes import plane
+from tests.support.machines.layout import Running
 
 MACHINES = 5_000
 ACTIVATION_S = 30.0

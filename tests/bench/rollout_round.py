@@ -8,7 +8,7 @@ from pathlib import Path
 
 import nodebake
 from tests.bench import flood, rollout
-from tests.support import plane
+from tests.support.kubernetes import plane
 
 _OPEN_FILES = 16384  # LimitNOFILE of nodebake-content.service, which inherits the limit here
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.bench import measure, table
 from tests.bench.measure import Goal, Run
 from tests.conftest import ROOT, Project, copy_project
-from tests.support.cluster_files import edit
+from tests.support.builder.cluster_files import edit
 
 SIZES = (50, 500, 5_000)  # workers
 LARGEST = SIZES[-1]

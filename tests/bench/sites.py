@@ -9,9 +9,9 @@ from tests.bench import measure, table
 from tests.bench.comparison import RESULTS
 from tests.bench.measure import Goal
 from tests.conftest import Project, copy_project
-from tests.support import many_sites
-from tests.support.doit_runs import BuildHost
-from tests.support.software_changes import release_patch
+from tests.support.builder.doit_runs import BuildHost
+from tests.support.sites import many_sites
+from tests.support.updates.software_changes import release_patch
 
 TIME_LIMIT = 3
 BYTES_LIMIT = 1.2

@@ -22,7 +22,7 @@ from nodebake.builder.render import overlays
 from tests.bench import boot, watcher
 from tests.bench.boot import Boots, Watch
 from tests.bench.measure import Times
-from tests.lab.scenario import MESSAGES
+from tests.lab.harness.scenario import MESSAGES
 
 
 def journal(*moments: float) -> list[tuple[float, str]]:

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from tests.bench import flood
-from tests.support import plane
+from tests.support.kubernetes import plane
 
 
 def test_every_machine_gets_its_certificates_and_no_other(binaries: Path, tmp_path: Path) -> None:

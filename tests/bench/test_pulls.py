@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.bench import pulls
-from tests.support.content import serving
+from tests.support.content_service.content import serving
 
 
 @pytest.mark.slow

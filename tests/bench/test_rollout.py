@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.bench import rollout
-from tests.lab.previous_release import PREVIOUS
+from tests.support.compatibility.previous_release import PREVIOUS
 
 
 @pytest.mark.long

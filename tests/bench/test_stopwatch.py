@@ -9,7 +9,7 @@ from nodebake import kubectl_plugin
 from nodebake.builder.commands import table
 from tests.bench import commands, lab_commands, plugin, stopwatch
 from tests.bench.stopwatch import USUAL, Case, Shell, Stopwatch
-from tests.support.command_reference import nodebake_commands, whole_usage
+from tests.support.manual.command_reference import nodebake_commands, whole_usage
 
 CASES = (*commands.CASES, *lab_commands.CASES, *plugin.CASES)
 

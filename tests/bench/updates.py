@@ -14,12 +14,12 @@ from tests.bench import table
 from tests.bench.comparison import LIMIT, RESULTS
 from tests.bench.measure import Goal, sync_pending
 from tests.conftest import Project
-from tests.lab import checks
-from tests.lab.lab import Lab
-from tests.lab.previous_release import PREVIOUS
-from tests.lab.scenario import BOOT, Baker, install, switched_on, wait_healthy
-from tests.lab.updates import WHOLE, carry, invocations, restarted_since
-from tests.support.doit_runs import last_bundle, size_with_blobs
+from tests.lab.harness import checks
+from tests.lab.harness.lab import Lab
+from tests.lab.harness.scenario import BOOT, Baker, install, switched_on, wait_healthy
+from tests.lab.harness.updates import WHOLE, carry, invocations, restarted_since
+from tests.support.builder.doit_runs import last_bundle, size_with_blobs
+from tests.support.compatibility.previous_release import PREVIOUS
 
 CLUSTER = "ha"
 MAX_BYTES = 2_000_000

@@ -11,10 +11,11 @@ from tests.bench import table
 from tests.bench.comparison import RESULTS
 from tests.bench.measure import Goal
 from tests.conftest import copy_project
-from tests.support import charts, upstream
-from tests.support.chart_site import item
-from tests.support.cluster_files import edit
-from tests.support.doit_runs import BuildHost
+from tests.support import upstream
+from tests.support.applications import charts
+from tests.support.applications.chart_site import item
+from tests.support.builder.cluster_files import edit
+from tests.support.builder.doit_runs import BuildHost
 
 LIMIT = 1.5
 _PLAIN = item("ConfigMap", "a", "data: {a: {{ quote .Values.greeting }} }")

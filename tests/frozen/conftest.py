@@ -5,7 +5,7 @@ import pytest
 
 from nodebake.protocol import paths
 from tests.frozen.samples import Sample
-from tests.lab.previous_release import RELEASES
+from tests.support.compatibility.previous_release import RELEASES
 from tests.support.needs import require
 
 

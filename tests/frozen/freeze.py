@@ -8,7 +8,7 @@ from pathlib import Path
 from nodebake.builder.lab import host
 from tests.conftest import ROOT
 from tests.frozen import archives, samples, scenario
-from tests.lab.previous_release import PREVIOUS
+from tests.support.compatibility.previous_release import PREVIOUS
 
 
 def main() -> None:

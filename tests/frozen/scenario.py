@@ -13,16 +13,16 @@ from nodebake.protocol import paths
 from nodebake.protocol.types import Json
 from nodebake.protocol.updates import receipt
 from tests.frozen.samples import CLUSTER
-from tests.lab import checks, workload
-from tests.lab.lab import Lab
-from tests.lab.lost_site import ADDED_IMAGE, MOUNT_POINT, UPLOAD
-from tests.lab.machine import Machine
-from tests.lab.previous_release import Release
-from tests.lab.releases import CHARTS
-from tests.lab.scenario import BOOT, Baker, etcdctl, install, switched_on, temporary_baker, wait_healthy
-from tests.lab.updates import carry, on_workstation
-from tests.support.charts import publish_helm
-from tests.support.doit_runs import last_bundle
+from tests.lab.applications.releases import CHARTS
+from tests.lab.backup.lost_site import ADDED_IMAGE, MOUNT_POINT, UPLOAD
+from tests.lab.harness import checks, workload
+from tests.lab.harness.lab import Lab
+from tests.lab.harness.machine import Machine
+from tests.lab.harness.scenario import BOOT, Baker, etcdctl, install, switched_on, temporary_baker, wait_healthy
+from tests.lab.harness.updates import carry, on_workstation
+from tests.support.applications.charts import publish_helm
+from tests.support.builder.doit_runs import last_bundle
+from tests.support.compatibility.previous_release import Release
 
 _KINDS = "nodes,configmaps,secrets,persistentvolumes,persistentvolumeclaims"
 _STATE = "/etc/nodebake /etc/kubernetes /etc/etcd /var/lib/nodebake* /var/lib/etcd/member/record.json /run/nodebake-*"

@@ -26,11 +26,13 @@ from nodebake.agent.restore import bundles
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
 from tests.frozen.samples import CLUSTER, Sample
-from tests.lab.lost_site import ADDED_IMAGE
-from tests.support import backup_programs, content, samples
-from tests.support.layout import Layout, on_loopback
-from tests.support.members import Members
-from tests.support.plane import is_ready
+from tests.lab.backup.lost_site import ADDED_IMAGE
+from tests.support import samples
+from tests.support.backup import backup_programs
+from tests.support.content_service import content
+from tests.support.etcd.members import Members
+from tests.support.kubernetes.plane import is_ready
+from tests.support.machines.layout import Layout, on_loopback
 
 pytestmark = pytest.mark.needs("age")
 

@@ -37,7 +37,7 @@ from nodebake.protocol.machine import netplan, restarts
 from nodebake.protocol.updates import facts, rotation
 from nodebake.protocol.updates.rollout import RolloutState
 from tests.frozen.samples import CLUSTER, Sample
-from tests.lab.lost_site import ADDED_IMAGE, MOUNT_POINT
+from tests.lab.backup.lost_site import ADDED_IMAGE, MOUNT_POINT
 
 ADDRESSES = {"control-1": "192.168.10.11", "worker-1": "192.168.10.21"}
 

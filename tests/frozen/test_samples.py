@@ -6,7 +6,7 @@ import pytest
 
 from nodebake.protocol import paths
 from tests.frozen.samples import FOLDER, PARTS, Sample, archive
-from tests.lab.previous_release import RELEASES
+from tests.support.compatibility.previous_release import RELEASES
 
 # Paths of the computer that has frozen the sample, and the address of any server that is not one of its machines
 TRACES = re.compile(rb"/home/\w|/build/frozen-|/\.cache/|https?://[\w.-]*(debian|golang|pypi|conda|mirror|proxy)")

@@ -20,10 +20,10 @@ from nodebake.protocol.updates import ancestry, receipt
 from nodebake.protocol.updates.facts import Topic
 from tests.conftest import copy_project, remove_folder
 from tests.frozen.samples import CLUSTER, Sample
-from tests.lab import workload
-from tests.support.build_host import Host
-from tests.support.charts import publish_helm
-from tests.support.doit_runs import BuildHost, last_bundle
+from tests.lab.harness import workload
+from tests.support.applications.charts import publish_helm
+from tests.support.builder.build_host import Host
+from tests.support.builder.doit_runs import BuildHost, last_bundle
 
 LATER = datetime(2060, 1, 1, tzinfo=UTC)  # the ISOs have expired, but not the certificates
 STORE = f"{CLUSTER}.yaml.secrets"

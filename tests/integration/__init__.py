@@ -1,0 +1,1 @@
+"""Tests that combine real programs, in one package for each subject."""

@@ -5,8 +5,8 @@ from collections.abc import Generator
 import pytest
 
 from nodebake.builder.lab import host
-from tests.lab import checks, lab, rootfs
-from tests.lab.scenario import bake  # noqa: F401 # a fixture
+from tests.lab.harness import checks, lab, rootfs
+from tests.lab.harness.scenario import bake  # noqa: F401 # a fixture
 from tests.support.needs import unavailable
 
 # program -> Debian package

@@ -8,9 +8,12 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.lab import applications, benchmark, dynamic_binaries, notes, nvidia, openscap, rootfs
-from tests.lab.kubernetes_versions import CURRENT, NEWEST, OLD, OLDEST, bake_at
-from tests.lab.scenario import Baker, Debian12, Debian13, Debian14
+from tests.lab.applications import notes, nvidia, third_party
+from tests.lab.dependencies import dynamic_binaries
+from tests.lab.harness import rootfs
+from tests.lab.harness.scenario import Baker, Debian12, Debian13, Debian14
+from tests.lab.kubernetes.kubernetes_versions import CURRENT, NEWEST, OLD, OLDEST, bake_at
+from tests.lab.security import benchmark, openscap
 from tests.support import upstream
 
 
@@ -22,7 +25,7 @@ def _systems(_: Path) -> None:
 def _applications(folder: Path) -> None:
     for name in ("podinfo", "podcli"):
         upstream.program("podinfo", name)
-    applications.postgresql(folder)
+    third_party.postgresql(folder)
 
 
 def _nvidia(folder: Path) -> None:
@@ -49,11 +52,11 @@ _CACHES: dict[str, Callable[[Path], object]] = {
     "openscap": lambda _: openscap.obtain(),
     "applications": _applications,
     "notes": notes.write_images,
-    "cert-manager": applications.cert_manager_images,
-    "prometheus-operator": applications.prometheus_operator,
+    "cert-manager": third_party.cert_manager_images,
+    "prometheus-operator": third_party.prometheus_operator,
     "nvidia": _nvidia,
-    "multus": applications.multus,
-    "kube-router": applications.kube_router,
+    "multus": third_party.multus,
+    "kube-router": third_party.kube_router,
     "addons": lambda folder: Baker(folder)("addons"),
     "helm": _helm,
     "kubernetes-versions": _kubernetes_versions,

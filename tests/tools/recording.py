@@ -1,4 +1,4 @@
-"""Draw the README's animation from the transcript that tests/lab/test_recording.py has written.
+"""Draw the README's animation from the transcript that tests/lab/manual/test_recording.py has written.
 
 Usage: cp build/recording.json .github/ && python -m tests.tools.recording
 """

@@ -20,7 +20,7 @@ from nodebake.agent.update.command import stored_bundles
 from nodebake.builder.sources.debian.runtime import PYTHON
 from nodebake.protocol import paths
 from nodebake.protocol.updates.rollout import Assignment, Phase, Rollout, RolloutState
-from tests.support.command_reference import nodebake_commands, whole_usage
+from tests.support.manual.command_reference import nodebake_commands, whole_usage
 
 RUNNING = Rollout("a", 2, 0, 10, 600, state=RolloutState.UPDATING, rounds=("a",))
 

@@ -15,7 +15,7 @@ import pytest
 
 from nodebake import kubectl_plugin as plugin
 from nodebake.protocol.updates.rollout import Rollout, RolloutState
-from tests.support.generations import target_after
+from tests.support.updates.generations import target_after
 
 NAME = "north-receipt.json"
 CONTENT = '{\n "cluster": "north",\n "sequence": %s\n}'

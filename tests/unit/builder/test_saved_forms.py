@@ -13,7 +13,7 @@ from nodebake.builder.credentials.store_key import Key
 from nodebake.builder.formats import helm, kubeyaml
 from nodebake.builder.render import backup_target, overlays
 from nodebake.builder.util.errors import BakeError
-from tests.support.saved_forms import FORMS
+from tests.support.builder.saved_forms import FORMS
 
 SITE = {
     "c.yaml": "apiVersion: nodebake/v1\nname: c\nbase: base.yaml\n"

@@ -18,7 +18,7 @@ from nodebake.installer.disks import Content, Disk, Esp
 from nodebake.installer.machine import Machine
 from nodebake.protocol.artifacts.installer_settings import DiskRule, Settings
 from nodebake.protocol.machine.interfaces import Interface
-from tests.support.cluster_files import load
+from tests.support.builder.cluster_files import load
 
 ISO = Disk("/dev/test-iso", 1 << 30, Content.MEDIA, label="cidata")
 WIRED = Interface("enp0s4", "52:54:00:00:00:04", True, "ixgbe")

@@ -1,4 +1,4 @@
-"""Recognize a blank GPT that the real fdisk has written. tests/lab/test_installer_disks.py uses block devices."""
+"""Recognize a blank GPT that the real fdisk has written. tests/lab/disks/test_installer_disks.py uses block devices."""
 
 import subprocess
 from collections import defaultdict

@@ -14,9 +14,9 @@ from nodebake.protocol.artifacts.manifest import ManifestKind, parse
 from nodebake.protocol.artifacts.media import DOCUMENTS
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.machine.interfaces import Interface
-from tests.support import manifests
-from tests.support.cluster_files import cluster, load, node
-from tests.support.installer import seed_documents
+from tests.support.builder.cluster_files import cluster, load, node
+from tests.support.install import manifests
+from tests.support.install.installer import seed_documents
 
 pytestmark = pytest.mark.needs("openssl")
 

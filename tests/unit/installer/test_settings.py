@@ -7,8 +7,8 @@ import pytest
 from nodebake.builder.artifacts.seed import documents, installer_settings
 from nodebake.protocol.artifacts.installer_settings import DiskRule, Settings
 from nodebake.protocol.artifacts.manifest import Part
-from tests.support import artifacts
-from tests.support.cluster_files import cluster, errors, load, merged, node
+from tests.support.builder import artifacts
+from tests.support.builder.cluster_files import cluster, errors, load, merged, node
 
 DATA_DISK = "operatingSystem: {disks: [{device: /dev/sdb, mountPoint: /srv/b}]}"
 UNSAFE_WIPE = """\

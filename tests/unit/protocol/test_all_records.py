@@ -8,7 +8,7 @@ from typing import Any, get_args, get_origin
 import pytest
 
 from nodebake.protocol.typed_json import INLINE, Reader, UnreadableRecord, fields_of
-from tests.support.record_values import all_readers, as_json, example, is_mapping, is_record, without_none
+from tests.support.compatibility.record_values import all_readers, as_json, example, is_mapping, is_record, without_none
 
 READERS = all_readers()
 pytestmark = pytest.mark.parametrize("reader", READERS.values(), ids=READERS)

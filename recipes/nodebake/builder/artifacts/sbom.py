@@ -4,8 +4,8 @@ A document lists every fetched file with its origin, package URL and SHA-256. Th
 the build information in the programs. The contents of images that Nodebake did not build are marked as unknown. The
 same contents always give the same bytes.
 
-A scanner skips what it does not understand, without an error. tests/integration/test_scanners.py shows what Trivy and
-Grype need.
+A scanner skips what it does not understand, without an error. tests/integration/dependencies/test_scanners.py shows
+what Trivy and Grype need.
 """
 
 import json

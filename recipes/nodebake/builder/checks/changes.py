@@ -34,7 +34,7 @@ PROCEDURES: Final = '"Changing a running cluster" in recipes/docs/cluster-file.m
 _WITH_DATA: Final = ("kubernetes", "etcd")  # the components that store and interpret the cluster's data
 
 # Fields that the API server does not change in an existing object, with their default values.
-# tests/integration/test_running_cluster.py tries each one.
+# tests/integration/updates/test_running_cluster.py tries each one.
 IMMUTABLE: Final[Mapping[str, Mapping[str, Any]]] = {
     "ClusterRoleBinding": {"roleRef": None},
     "CSIDriver": {"spec.attachRequired": True, "spec.volumeLifecycleModes": ["Persistent"]},

@@ -1,5 +1,5 @@
 # Go module -> the licences that Trivy recognizes in the licence files of its top folder, in all pinned versions.
-# To write the table again: pytest --update-golden -m long tests/integration/test_go_licenses.py
+# To write the table again: pytest --update-golden -m long tests/integration/dependencies/test_go_licenses.py
 cel.dev/expr: [Apache-2.0]
 cloud.google.com/go/auth: [Apache-2.0]
 cloud.google.com/go/auth/oauth2adapt: [Apache-2.0]

@@ -10,9 +10,9 @@ from nodebake.agent.backup import downtime
 from nodebake.agent.cli import restore_claim
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.updates.rollout import RolloutState
-from tests.support.coordinator import STARTED
-from tests.support.generations import target_after
-from tests.support.restore_site import KINDS, MB, NOON, Site
+from tests.support.backup.restore_site import KINDS, MB, NOON, Site
+from tests.support.updates.coordinator import STARTED
+from tests.support.updates.generations import target_after
 
 HOUR = timedelta(hours=1)
 each_kind = pytest.mark.parametrize("kind", KINDS)

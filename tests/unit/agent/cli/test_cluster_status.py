@@ -22,7 +22,7 @@ from nodebake.protocol import paths
 from nodebake.protocol.errors import UsageError
 from nodebake.protocol.types import Json
 from nodebake.protocol.updates.generation_record import GenerationRecord
-from tests.support.generations import target_after
+from tests.support.updates.generations import target_after
 
 ROLES = {"worker-10": "worker", "worker-9": "worker", "etcd-1": "etcd", "control-1": "control-plane"}
 

@@ -20,7 +20,7 @@ from nodebake.protocol.errors import AgentError, InstallError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.paths import NODE_JSON
 from nodebake.protocol.versions import NODEBAKE_VERSION
-from tests.support.machine import Machine
+from tests.support.machines.machine import Machine
 
 HEALTH = "nodebake: cannot check this machine's health"
 

@@ -20,7 +20,7 @@ from nodebake.protocol import paths
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.updates import receipt as receipt_file
 from nodebake.protocol.updates.target import Position
-from tests.support.generations import target_after
+from tests.support.updates.generations import target_after
 
 MONDAY = datetime(2027, 1, 4, tzinfo=UTC)
 TUESDAY = datetime(2027, 1, 5, tzinfo=UTC)

@@ -18,7 +18,7 @@ from nodebake.builder.render import overlays
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
-from tests.support.cluster_files import cluster, load, node
+from tests.support.builder.cluster_files import cluster, load, node
 
 
 @pytest.fixture

@@ -1,4 +1,7 @@
-"""The queue and the frames of the logs. tests/integration/test_send_logs.py sends them to a real collector."""
+"""The queue and the frames of the logs.
+
+tests/integration/monitoring/test_send_logs.py sends them to a real collector.
+"""
 
 import os
 from pathlib import Path

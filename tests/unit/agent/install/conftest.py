@@ -4,7 +4,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.install import main
-from tests.support.machine import Machine, without_host
+from tests.support.machines.machine import Machine, without_host
 
 
 @pytest.fixture(autouse=True)

@@ -18,7 +18,7 @@ from nodebake.builder.model.files import File
 from nodebake.protocol import paths
 from nodebake.protocol.artifacts.payload import NODE_FILES
 from nodebake.protocol.exit_codes import ExitCode
-from tests.support.machine import Machine
+from tests.support.machines.machine import Machine
 
 
 def test_a_member_without_data_gets_its_files_and_is_left_for_the_recovery(

@@ -12,7 +12,7 @@ from nodebake.agent.install.artifact import Artifact
 from nodebake.builder.model.machine import MachineSettings, OperatorFile
 from nodebake.builder.render.machine import settings_files
 from nodebake.protocol.machine import restarts
-from tests.support.machine import Machine
+from tests.support.machines.machine import Machine
 
 MINE = "/etc/mine"  # the operating system has this file
 PARAMETER = "/proc/sys/vm/swappiness"

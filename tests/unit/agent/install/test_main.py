@@ -19,7 +19,7 @@ from nodebake.protocol.artifacts.parts import PartDescription
 from nodebake.protocol.artifacts.payload import mount_point
 from nodebake.protocol.machine.daemons import BALANCER
 from nodebake.protocol.paths import CURRENT_PAYLOAD, ETCD_DATA_OWNER, PENDING_ARTIFACT
-from tests.support.machine import UNITS, WANTS, Files, Killed, Machine
+from tests.support.machines.machine import UNITS, WANTS, Files, Killed, Machine
 
 CONFIG = "/etc/containerd/config.toml"
 KEY = "/etc/kubernetes/pki/node.key"

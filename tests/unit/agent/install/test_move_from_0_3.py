@@ -28,8 +28,8 @@ from nodebake.protocol.updates.generation_record import Finished
 from nodebake.protocol.updates.rollout import Rollout, RolloutState
 from nodebake.protocol.updates.rotation import Keys, RotationStep
 from nodebake.protocol.updates.target import latest
-from tests.support.generations import FIRST, NEWEST, REKEYED, build, child, target_after
-from tests.support.machine import Killed, Machine, power_failure
+from tests.support.machines.machine import Killed, Machine, power_failure
+from tests.support.updates.generations import FIRST, NEWEST, REKEYED, build, child, target_after
 
 MOVED = child(NEWEST, 4)
 ALL_MOVED = Finished(MOVED.generation, Keys(), {})

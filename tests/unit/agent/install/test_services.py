@@ -12,7 +12,7 @@ from nodebake.agent.install.progress_log import ProgressLog
 from nodebake.protocol.machine.daemons import ETCD_PEER_PORT
 from nodebake.protocol.machine.restarts import Impact
 from nodebake.protocol.paths import FIRST_BOOT_JOURNAL
-from tests.support.follower import Clock
+from tests.support.updates.follower import Clock
 
 
 @pytest.fixture

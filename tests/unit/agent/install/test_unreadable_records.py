@@ -9,7 +9,7 @@ from nodebake.agent.install.logins import removed_logins
 from nodebake.agent.status import target
 from nodebake.protocol import paths
 from nodebake.protocol.machine import choices
-from tests.support.machine import Machine
+from tests.support.machines.machine import Machine
 
 STOPPING = [paths.HIGHEST_GENERATION, paths.GENERATION_RECORD, paths.REMOVED_LOGINS, choices.DISKS_FILE.name]
 OTHERS = [paths.ORIGINAL_SYSCTLS, paths.FINISHED_GENERATION, choices.SITE_FILE.name]

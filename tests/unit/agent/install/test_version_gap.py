@@ -19,8 +19,8 @@ from nodebake.protocol.updates.ancestry import Head
 from nodebake.protocol.updates.rollout import Rollout
 from nodebake.protocol.updates.target import Build, ClusterTarget
 from nodebake.protocol.versions import NODEBAKE_VERSION
-from tests.support.generations import FIRST, NEWEST, REKEYED
-from tests.support.machine import Machine
+from tests.support.machines.machine import Machine
+from tests.support.updates.generations import FIRST, NEWEST, REKEYED
 
 MODULE = PACKAGE / "protocol/versions.py"
 INSTALLED = ClusterTarget.first(Build(FIRST.generation))

@@ -19,7 +19,7 @@ from nodebake.agent.metrics.server import MetricsServer, main, scrape
 from nodebake.protocol import paths
 from nodebake.protocol.machine import daemons
 from tests.support import servers
-from tests.support.certificates import private_ca
+from tests.support.security.certificates import private_ca
 
 METRICS = b"etcd_server_has_leader 1\n"
 

@@ -10,7 +10,7 @@ from nodebake.agent.metrics.snapshot import Snapshot
 from nodebake.agent.status.monitor import HealthMonitor
 from nodebake.protocol import paths
 from nodebake.protocol.updates.generation import Generation, Lineage
-from tests.support.certificates import private_ca
+from tests.support.security.certificates import private_ca
 
 
 def test_the_files_follow_the_machine_until_metrics_are_switched_off(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ from nodebake.protocol.updates.ancestry import Head
 from nodebake.protocol.updates.generation_record import Finished, GenerationRecord
 from nodebake.protocol.updates.rotation import Keys
 from nodebake.protocol.updates.target import Build, ClusterTarget
-from tests.support.generations import FIRST, FORK, NEWEST
+from tests.support.updates.generations import FIRST, FORK, NEWEST
 
 NOON = datetime(2027, 1, 1, 12, tzinfo=UTC)
 BACKUPS = [uploads.Copy("c1", Backup(0, NOON + timedelta(hours=hours), 0xAB, False), 1) for hours in (-6, 0)]

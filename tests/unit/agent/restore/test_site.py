@@ -28,7 +28,7 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.updates.ancestry import Head
 from nodebake.protocol.updates.generation_record import Finished, GenerationRecord
 from nodebake.protocol.updates.rotation import Keys
-from tests.support.generations import FIRST, NEWEST, target_after
+from tests.support.updates.generations import FIRST, NEWEST, target_after
 
 INDEX = bundles.Index("uid", GenerationRecord(), {"update/finished": Mock()}, NEWEST.generation.number)
 OPTIONS = site.Options("", "", (), dry_run=False, yes=True)

@@ -15,7 +15,7 @@ from nodebake.agent.status.endpoints import Endpoint
 from nodebake.agent.update import progress
 from nodebake.protocol import paths
 from nodebake.protocol.updates.rollout import Rollout, RolloutState
-from tests.support.generations import target_after
+from tests.support.updates.generations import target_after
 
 
 @pytest.fixture

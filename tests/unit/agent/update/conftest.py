@@ -9,8 +9,8 @@ from nodebake.agent.host.system import System
 from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
 from nodebake.agent.update.coordinator.scheduler import Readiness
 from nodebake.agent.update.machine.convergence import Software
-from tests.support.coordinator import MANIFEST, STARTED, Cluster
-from tests.support.follower import VERSIONS, Worker
+from tests.support.updates.coordinator import MANIFEST, STARTED, Cluster
+from tests.support.updates.follower import VERSIONS, Worker
 
 
 @pytest.fixture

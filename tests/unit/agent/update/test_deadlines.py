@@ -18,8 +18,8 @@ from nodebake.agent.update.machine.follower import Follower
 from nodebake.protocol import paths
 from nodebake.protocol.updates.rollout import MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.updates.rotation import ENCRYPTION, RotationStep
-from tests.support.coordinator import STARTED, Cluster, overwrite
-from tests.support.follower import Clock
+from tests.support.updates.coordinator import STARTED, Cluster, overwrite
+from tests.support.updates.follower import Clock
 
 OFFER = Rollout("digest", 2, 1.0, batch_percent=10, timeout=600)
 READY = MachineReport(phase=Phase.READY)

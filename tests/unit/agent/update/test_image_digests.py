@@ -18,10 +18,10 @@ from nodebake.protocol import paths
 from nodebake.protocol.images.image_catalog import BakedBlob, Catalog
 from nodebake.protocol.types import Json
 from nodebake.protocol.updates.rollout import Phase, Rollout, Trigger
-from tests.support.coordinator import Cluster
-from tests.support.follower import ROLLBACK, UPDATE
-from tests.support.generations import REKEYED
-from tests.support.plans import Site
+from tests.support.updates.coordinator import Cluster
+from tests.support.updates.follower import ROLLBACK, UPDATE
+from tests.support.updates.generations import REKEYED
+from tests.support.updates.plans import Site
 
 TAG = "docker.io/library/app:1"
 OLD = "0" * 64

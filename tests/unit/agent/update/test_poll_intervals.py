@@ -13,7 +13,7 @@ from nodebake.agent.content.node_users import NodeUsers
 from nodebake.protocol.updates import update_round
 from nodebake.protocol.updates.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.updates.update_round import MachineEntry
-from tests.support.machine_reports import report_body
+from tests.support.content_service.machine_reports import report_body
 
 NAMES = [f"w{number}" for number in range(5000)]
 WORKER = MachineEntry("worker")

@@ -13,8 +13,8 @@ from nodebake.agent.update.machine import assessment, convergence
 from nodebake.agent.update.machine.convergence import Bundles, Decision, LocalState
 from nodebake.protocol.updates.rollout import Rollout, RolloutState
 from nodebake.protocol.updates.target import Build, ClusterTarget
-from tests.support.rollout_simulation.ending import simulate
 from tests.support.seeds import new_seeds
+from tests.support.updates.rollout_simulation.ending import simulate
 
 ADVANCE = scheduler.advance
 DECIDE = convergence.decide

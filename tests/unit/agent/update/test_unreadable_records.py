@@ -21,10 +21,10 @@ from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.updates.generation import Generation
 from nodebake.protocol.updates.rollout import Phase, RolloutState
 from nodebake.protocol.updates.target import Build
-from tests.support.coordinator import Cluster, reconcile
-from tests.support.follower import ASSIGNED, ROLLBACK, Worker
-from tests.support.generations import NEWEST, REKEYED
-from tests.support.plans import Site
+from tests.support.updates.coordinator import Cluster, reconcile
+from tests.support.updates.follower import ASSIGNED, ROLLBACK, Worker
+from tests.support.updates.generations import NEWEST, REKEYED
+from tests.support.updates.plans import Site
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from nodebake.agent.install.store import generation_store
 from nodebake.agent.update import service
 from nodebake.agent.update.machine import activation
 from nodebake.protocol import paths
-from tests.support.follower import ASSIGNED, Clock, Worker
+from tests.support.updates.follower import ASSIGNED, Clock, Worker
 
 
 def test_the_last_health_check_begins_when_the_stability_period_ends(worker: Worker) -> None:

@@ -27,8 +27,8 @@ from nodebake.agent.volumes.directory import Directory
 from nodebake.protocol import paths
 from nodebake.protocol.backups.claims import Kind
 from nodebake.protocol.errors import AgentError
-from tests.support import local_volumes
-from tests.support.local_volumes import container, is_frozen, wait
+from tests.support.backup import local_volumes
+from tests.support.backup.local_volumes import container, is_frozen, wait
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("root")]
 

@@ -23,7 +23,7 @@ from nodebake.agent.volumes import tar_stream
 from nodebake.agent.volumes.directory import BusyError, Directory, LocalVolume
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from tests.support import local_volumes
+from tests.support.backup import local_volumes
 
 pytestmark = pytest.mark.needs("root")
 

@@ -33,8 +33,8 @@ from nodebake.protocol import paths
 from nodebake.protocol.backups.claims import Kind
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.updates.generation_record import GenerationRecord
-from tests.support import local_volumes
-from tests.support.generations import target_after
+from tests.support.backup import local_volumes
+from tests.support.updates.generations import target_after
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("root")]
 

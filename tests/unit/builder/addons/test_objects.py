@@ -1,4 +1,4 @@
-"""The objects of the add-ons. tests/lab/test_addons.py runs them."""
+"""The objects of the add-ons. tests/lab/applications/test_addons.py runs them."""
 
 from pathlib import Path
 
@@ -13,7 +13,8 @@ from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.resources import resource
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeErrors
-from tests.support import artifacts, samples
+from tests.support import samples
+from tests.support.builder import artifacts
 
 CLUSTER = samples.with_addons()
 DEFINITION = resource("apiextensions.k8s.io/v1", "CustomResourceDefinition", "ipaddresspools.metallb.io")

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from nodebake.builder import addons
-from tests.support.cluster_files import cluster, errors, load, node
+from tests.support.builder.cluster_files import cluster, errors, load, node
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,7 @@
-"""The initrd's choice between the halves of a mirror. tests/lab/test_mirror.py uses real arrays and real firmware."""
+"""The initrd's choice between the halves of a mirror.
+
+tests/lab/disks/test_mirror.py uses real arrays and real firmware.
+"""
 
 from __future__ import annotations
 

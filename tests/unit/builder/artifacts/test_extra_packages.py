@@ -7,8 +7,8 @@ import pytest
 from nodebake.builder.artifacts.operating_system import image, tree
 from nodebake.builder.artifacts.operating_system.extras import ExtraPackage
 from nodebake.builder.model.files import File
-from tests.support import debs
-from tests.support.cluster_files import cluster, errors, load
+from tests.support.builder.cluster_files import cluster, errors, load
+from tests.support.dependencies import debs
 
 UNIT = {"lib/systemd/system/a.service": "[Install]\nRequiredBy=b.service\n"}
 ENABLE = "deb-systemd-helper enable 'a.service' >/dev/null || true\n"

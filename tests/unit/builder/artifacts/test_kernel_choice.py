@@ -3,7 +3,7 @@
 import pytest
 
 from nodebake.builder.artifacts.operating_system import image
-from tests.support.cluster_files import cluster, errors, load
+from tests.support.builder.cluster_files import cluster, errors, load
 
 
 @pytest.mark.parametrize("arch", ["amd64", "arm64"])

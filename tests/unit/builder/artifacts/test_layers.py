@@ -19,7 +19,7 @@ from nodebake.builder.sources.debian import runtime
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from tests.support.artifacts import content_of
+from tests.support.builder.artifacts import content_of
 
 FILES = [File("/etc/motd", data=b"hello"), File(f"{CURRENT}/bin/x", data=b"#!", mode=0o755)]
 

@@ -20,7 +20,8 @@ from nodebake.builder.model.files import File
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import paths
 from nodebake.protocol.updates.generation import Generation, Lineage
-from tests.support import artifacts, samples
+from tests.support import samples
+from tests.support.builder import artifacts
 
 IMAGE = {"pause": "nodebake.local/pause:3", "coredns": "nodebake.local/coredns:v1"}
 

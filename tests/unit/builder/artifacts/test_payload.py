@@ -10,8 +10,9 @@ from nodebake.builder.model.cluster import Role
 from nodebake.builder.model.files import File
 from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.util.errors import BakeError
-from tests.support import artifacts, samples
-from tests.support.runbook import DOCS
+from tests.support import samples
+from tests.support.builder import artifacts
+from tests.support.manual.runbook import DOCS
 
 
 @pytest.fixture

@@ -13,8 +13,10 @@ from nodebake.builder.artifacts import manual, payload
 from nodebake.builder.clusterfile import schema, validation
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render import overlays
-from tests.support import artifacts, company_ca, samples
-from tests.support.certificates import private_ca
+from tests.support import samples
+from tests.support.builder import artifacts
+from tests.support.security import company_ca
+from tests.support.security.certificates import private_ca
 
 # Keys that choose programs or images, or only concern the build host
 CHOICES = (

@@ -22,8 +22,9 @@ from nodebake.builder.sources.components import load_components
 from nodebake.builder.sources.debian.metadata import Package, SourcePackage
 from nodebake.builder.sources.golang import find_go
 from tests.conftest import Project
-from tests.support import artifacts, samples
-from tests.support.image_archives import oci
+from tests.support import samples
+from tests.support.builder import artifacts
+from tests.support.images.image_archives import oci
 
 BUILT = "modules (go1.26.8)"
 RELEASED = "release"

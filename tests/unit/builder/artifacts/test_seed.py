@@ -21,7 +21,9 @@ from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Cluster, Link, Network, Node
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import linux
-from tests.support import artifacts, manifests, samples
+from tests.support import samples
+from tests.support.builder import artifacts
+from tests.support.install import manifests
 from tests.support.needs import require, unavailable
 
 NAMES = {

@@ -22,7 +22,9 @@ from nodebake.builder.render import overlays
 from nodebake.protocol.artifacts.manifest import parse
 from nodebake.protocol.artifacts.payload import NODE_FILES, Payload
 from nodebake.protocol.exit_codes import ExitCode
-from tests.support import artifacts, manifests, samples
+from tests.support import samples
+from tests.support.builder import artifacts
+from tests.support.install import manifests
 
 PROGRAM = overlays.OVERLAYS / "common" / seed.FIRST_BOOT
 CHECK = "usr/local/lib/nodebake-trust/check-seed"

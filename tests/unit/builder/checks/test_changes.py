@@ -13,8 +13,8 @@ from nodebake.builder.sources import components
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.util.errors import BakeErrors, Location
 from tests.support import samples
-from tests.support.build_host import Host
-from tests.support.cluster_files import merged
+from tests.support.builder.build_host import Host
+from tests.support.builder.cluster_files import merged
 
 CLUSTER = """\
 apiVersion: nodebake/v1

@@ -19,7 +19,8 @@ from nodebake.builder.model.files import File, Image
 from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.util.errors import BakeErrors
 from nodebake.protocol.updates.generation import Generation, Lineage
-from tests.support import artifacts, samples
+from tests.support import samples
+from tests.support.builder import artifacts
 
 UNIT = "/etc/systemd/system/tried.service"
 Errors = Callable[..., str]

@@ -11,8 +11,8 @@ from nodebake.builder.model.files import File
 from nodebake.builder.render import overlays
 from nodebake.builder.util.errors import BakeError
 from tests.support import samples
-from tests.support.cluster_files import errors, load
-from tests.support.machine_files import copy_overlays, findings, with_files
+from tests.support.builder.cluster_files import errors, load
+from tests.support.machines.machine_files import copy_overlays, findings, with_files
 
 TUNE = "/usr/local/bin/tune"
 UNIT = "/etc/systemd/system/tune.service"

@@ -24,8 +24,9 @@ from nodebake.builder.model.cluster import BackupTarget, Cluster, ManifestFile, 
 from nodebake.builder.model.files import File
 from nodebake.builder.util.errors import BakeErrors
 from nodebake.protocol.updates.generation import Generation, Lineage
-from tests.support import artifacts, samples
-from tests.support.secret_values import PASSWORD, forms, values
+from tests.support import samples
+from tests.support.builder import artifacts
+from tests.support.security.secret_values import PASSWORD, forms, values
 
 OBJECTS = "/etc/nodebake/objects/10-cluster.yaml"
 PKI = "/etc/kubernetes/pki"

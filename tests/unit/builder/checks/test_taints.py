@@ -10,8 +10,8 @@ from nodebake.builder.commands import diff
 from nodebake.builder.site import history
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol.updates import ancestry
-from tests.support import runbook
-from tests.support.build_host import FILE, Host
+from tests.support.builder.build_host import FILE, Host
+from tests.support.manual import runbook
 
 ALONE = FILE.replace("taints: [], ", "").replace(
     "nodes:", "pools: [{name: more, role: control-plane, count: 2, firstAddress: 192.168.10.12}]\nnodes:"

@@ -9,10 +9,10 @@ from nodebake.builder.clusterfile import validation
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.tasks.steps.disks import Disks
 from nodebake.builder.util.errors import BakeError, single_errors
-from tests.support import many_sites
-from tests.support.build_host import NOW, Host
-from tests.support.certificates import private_ca
-from tests.support.charts import package
+from tests.support.applications.charts import package
+from tests.support.builder.build_host import NOW, Host
+from tests.support.security.certificates import private_ca
+from tests.support.sites import many_sites
 
 CHARTS = """\
 helmCharts:

@@ -33,9 +33,9 @@ from nodebake.builder.util import certificate_files
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from tests.support import company_ca
-from tests.support.certificates import private_ca
-from tests.support.cluster_files import cluster, errors, load
+from tests.support.builder.cluster_files import cluster, errors, load
+from tests.support.security import company_ca
+from tests.support.security.certificates import private_ca
 
 TEXT_FORMS = {
     "CRLF": lambda text: text.replace("\n", "\r\n").encode(),

@@ -7,8 +7,8 @@ import pytest
 from nodebake.builder import addons
 from nodebake.builder.artifacts import payload
 from nodebake.builder.util.errors import BakeErrors
-from tests.support.build_host import FILE, Host
-from tests.support.cluster_files import cluster, errors, load
+from tests.support.builder.build_host import FILE, Host
+from tests.support.builder.cluster_files import cluster, errors, load
 
 REPO = "repo: 'https://charts.example.org'"
 MISTAKES = {

@@ -21,10 +21,10 @@ from nodebake.builder.site.history import recorded
 from nodebake.builder.util.errors import BakeErrors
 from nodebake.protocol import versions
 from nodebake.protocol.updates.facts import Topic, between, describe
-from tests.support import runbook
-from tests.support.build_host import FILE, Host
-from tests.support.cluster_files import NOW, SMALL, dual_stack, errors, load, merged
-from tests.support.rendered import texts
+from tests.support.builder.build_host import FILE, Host
+from tests.support.builder.cluster_files import NOW, SMALL, dual_stack, errors, load, merged
+from tests.support.builder.rendered import texts
+from tests.support.manual import runbook
 
 TEXT = dedent(runbook.section("use-dual-stack").partition("```yaml\n")[2].partition("```")[0])
 POOL = 'firstAddress6: "fd00:10::21"'

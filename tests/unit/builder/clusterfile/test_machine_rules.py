@@ -10,7 +10,7 @@ from nodebake.builder.clusterfile.machine_rules import REQUIRED_SYSCTLS
 from nodebake.builder.model.machine import MachineSettings, OperatorFile
 from nodebake.builder.render import overlays
 from tests.support import samples
-from tests.support.cluster_files import cluster, errors, load, node
+from tests.support.builder.cluster_files import cluster, errors, load, node
 
 
 def test_mappings_merge_and_lists_add_up(tmp_path: Path) -> None:

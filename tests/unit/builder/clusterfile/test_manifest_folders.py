@@ -7,7 +7,7 @@ import pytest
 
 from nodebake.builder.clusterfile import schema, validation
 from nodebake.builder.util.errors import BakeErrors
-from tests.support.build_host import FILE, NOW
+from tests.support.builder.build_host import FILE, NOW
 
 
 def load(folder: Path, entries: str, *files: str) -> list[tuple[str, str | None]]:

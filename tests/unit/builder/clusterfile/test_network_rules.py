@@ -9,7 +9,7 @@ from nodebake.builder.render.network import configuration, node_file
 from nodebake.protocol import paths
 from nodebake.protocol.machine import restarts
 from tests.support import samples
-from tests.support.cluster_files import cluster, errors, load, node
+from tests.support.builder.cluster_files import cluster, errors, load, node
 
 SHARED = (
     "subnet: 192.168.10.0/24, interface: br0, netplan: {ethernets: {eno1: {}, eno2: {}},"

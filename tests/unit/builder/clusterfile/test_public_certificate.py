@@ -18,11 +18,11 @@ from nodebake.builder.credentials import certificates, encryption, store
 from nodebake.builder.model.files import File
 from nodebake.builder.report import expiry
 from nodebake.builder.util.errors import BakeError, BakeErrors
-from tests.support import company_ca
-from tests.support.build_host import Host
-from tests.support.certificates import private_ca
-from tests.support.cluster_files import NOW, cluster, errors, load, merged
-from tests.support.company_ca import ENTRY, NAME, SUBJECT
+from tests.support.builder.build_host import Host
+from tests.support.builder.cluster_files import NOW, cluster, errors, load, merged
+from tests.support.security import company_ca
+from tests.support.security.certificates import private_ca
+from tests.support.security.company_ca import ENTRY, NAME, SUBJECT
 
 
 def with_certificate(**changes: Any) -> str:

@@ -250,7 +250,7 @@ def test_every_folder_of_build_is_reserved() -> None:
     folder = re.compile(r"""(?:host\.build|self\.build|ROOT / "build"|\bbuild) / "([a-z-]+)\"""")
     names = {
         name
-        for files in ("dodo.py", "recipes/**/*.py", "tests/conftest.py", "tests/lab/*.py", "tests/bench/*.py")
+        for files in ("dodo.py", "recipes/**/*.py", "tests/conftest.py", "tests/lab/**/*.py", "tests/bench/*.py")
         for path in root.glob(files)
         for name in folder.findall(path.read_text())
     }

@@ -11,8 +11,8 @@ from nodebake.builder.checks import settings
 from nodebake.builder.clusterfile import schema
 from nodebake.builder.render.settings import flags_of
 from nodebake.builder.util.errors import BakeError
-from tests.support.cluster_files import cluster, errors, load, node
-from tests.support.rendered import texts
+from tests.support.builder.cluster_files import cluster, errors, load, node
+from tests.support.builder.rendered import texts
 
 DROP_IN = "/etc/kubernetes/kubelet.conf.d/20-cluster-file.conf"
 API_SERVER = "/etc/systemd/system/kube-apiserver.service"

@@ -9,7 +9,7 @@ from nodebake.builder.credentials import certificates, store
 from nodebake.builder.render import overlays
 from nodebake.builder.render.network import configuration
 from nodebake.builder.report import firewall
-from tests.support.cluster_files import NOW, errors, load, merged
+from tests.support.builder.cluster_files import NOW, errors, load, merged
 
 TEXT = """\
 apiVersion: nodebake/v1

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from nodebake.builder.clusterfile import locations
-from tests.support.cluster_files import cluster, errors, load, node
+from tests.support.builder.cluster_files import cluster, errors, load, node
 
 HASH = "$6$example$" + "a" * 86
 USER = f"access: {{machineUsers: [{{name: %s, passwordHash: '{HASH}'}}]}}"

@@ -14,7 +14,7 @@ from nodebake.builder.commands.new import create_site
 from nodebake.builder.credentials import recipients
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol.updates.facts import login_ids
-from tests.support.cluster_files import cluster, load
+from tests.support.builder.cluster_files import cluster, load
 
 
 def line_of(key):

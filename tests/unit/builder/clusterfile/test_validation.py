@@ -17,10 +17,11 @@ from nodebake.builder.clusterfile import schema as clusterfile
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.model.cluster import Cluster, Endpoint, Link, ManifestFile
 from nodebake.builder.util.errors import BakeError
-from tests.support import runbook, samples
-from tests.support.certificates import private_ca
-from tests.support.cluster_files import NOW, cluster, errors, load, node
-from tests.support.progress import by_name
+from tests.support import samples
+from tests.support.builder.cluster_files import NOW, cluster, errors, load, node
+from tests.support.builder.progress import by_name
+from tests.support.manual import runbook
+from tests.support.security.certificates import private_ca
 
 CLUSTERS = Path(validation.__file__).parents[3] / "clusters"
 DIGEST = f"sha256:{'0123456789abcdef' * 4}"

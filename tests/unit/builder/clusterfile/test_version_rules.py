@@ -11,7 +11,7 @@ from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.versions import SERIES
 from nodebake.builder.sources.components import components_of, load_components
 from nodebake.builder.util.errors import BakeErrors
-from tests.support.build_host import FILE, NOW, Host
+from tests.support.builder.build_host import FILE, NOW, Host
 
 INGRESS = "addons: {ingress: true, serviceAddresses: [192.168.10.200-192.168.10.220]}\n"
 

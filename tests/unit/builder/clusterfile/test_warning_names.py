@@ -9,8 +9,8 @@ from nodebake.builder.commands import main
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning, has_known_kind, similar_name
-from tests.support import runbook
-from tests.support.build_host import FILE, Host
+from tests.support.builder.build_host import FILE, Host
+from tests.support.manual import runbook
 
 FORMER = f"{FILE}acknowledgedWarnings: [one-etcd-member]\n"
 

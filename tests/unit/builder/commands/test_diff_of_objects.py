@@ -10,7 +10,7 @@ from nodebake.builder.model.cluster import ManifestFile
 from nodebake.builder.model.resources import resource
 from nodebake.builder.render import kinds
 from nodebake.builder.util.compact_json import Object
-from tests.support.build_host import Host
+from tests.support.builder.build_host import Host
 
 SECRET = resource("v1", "Secret", "login", stringData={"password": "first-password"})
 SETTINGS = resource("v1", "ConfigMap", "settings")

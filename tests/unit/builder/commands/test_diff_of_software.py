@@ -15,11 +15,11 @@ from nodebake.builder.site.outline import listing_of, outline
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.golang import native_arch
 from nodebake.protocol.paths import PROGRAM_DIGESTS
-from tests.support import debs
-from tests.support.artifacts import Parts
-from tests.support.build_host import FILE, Host
-from tests.support.charts import package
-from tests.support.cluster_files import merged
+from tests.support.applications.charts import package
+from tests.support.builder.artifacts import Parts
+from tests.support.builder.build_host import FILE, Host
+from tests.support.builder.cluster_files import merged
+from tests.support.dependencies import debs
 
 CHART = "helmCharts: [{name: app, chart: app.tgz}]"
 

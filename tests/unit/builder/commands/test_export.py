@@ -1,4 +1,7 @@
-"""`doit export` and `doit import`, with one small download. integration/test_air_gap.py has a whole cluster."""
+"""`doit export` and `doit import`, with one small download.
+
+integration/dependencies/test_air_gap.py has a whole cluster.
+"""
 
 import io
 import subprocess
@@ -22,10 +25,10 @@ from nodebake.builder.sources.http.download import fetch_unpinned
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
-from tests.support import many_sites
-from tests.support.build_host import FILE, NOW, Host
-from tests.support.kills import copies_at_each_step
-from tests.support.sources import plant, sha256
+from tests.support.builder.build_host import FILE, NOW, Host
+from tests.support.dependencies.sources import plant, sha256
+from tests.support.sites import many_sites
+from tests.support.sites.kills import copies_at_each_step
 
 
 def site(folder: Path) -> Build:

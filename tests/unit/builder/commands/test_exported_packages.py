@@ -15,7 +15,7 @@ from nodebake.builder.sources.debian import apt
 from nodebake.builder.sources.debian.versions import debian_versions
 from nodebake.builder.tasks.debian_versions import lock_debian_versions, packages_of_all_roles
 from nodebake.builder.util.errors import BakeError
-from tests.support.build_host import FILE, Host
+from tests.support.builder.build_host import FILE, Host
 
 ARM_WORKER = "  - {name: worker-1, role: worker, address: 192.168.10.21, arch: arm64}\n"
 TARGET = {"backup_target": BackupTarget(path="/mnt/backups")}

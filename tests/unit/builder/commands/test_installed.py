@@ -17,8 +17,8 @@ from nodebake.builder.site import receipts
 from nodebake.builder.site.context import Build
 from nodebake.protocol.updates.deadlines import ROTATE, Deadline
 from nodebake.protocol.updates.receipt import Machines, Receipt, Release
-from tests.support import many_sites
-from tests.support.build_host import NOW, Host
+from tests.support.builder.build_host import NOW, Host
+from tests.support.sites import many_sites
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from nodebake.builder.clusterfile import validation
 from nodebake.builder.commands.new import MAX_WORKERS, create_site
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.util.errors import BakeError
-from tests.support import runbook
+from tests.support.manual import runbook
 
 REQUIRED = {"subnet": "192.168.10.0/24", "interface": "eno1"}
 KEY = Ed25519PrivateKey.generate()

@@ -17,10 +17,10 @@ from nodebake.builder.sources import binaries, checksums, images, patch_releases
 from nodebake.builder.sources.components import components_of, load_components, versions_of
 from nodebake.builder.tasks.steps.sources import Binaries, Images
 from nodebake.builder.util.errors import BakeError
-from tests.support.build_host import FILE, Host
-from tests.support.release_hosts import DEFINITION, ReleaseHosts, hosts
+from tests.support.builder.build_host import FILE, Host
+from tests.support.dependencies.release_hosts import DEFINITION, ReleaseHosts, hosts
+from tests.support.dependencies.sources import new_run
 from tests.support.servers import body, status
-from tests.support.sources import new_run
 
 __all__ = ["hosts"]
 

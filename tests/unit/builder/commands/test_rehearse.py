@@ -16,7 +16,7 @@ from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import Lines
-from tests.support.cluster_files import NOW, SMALL, load
+from tests.support.builder.cluster_files import NOW, SMALL, load
 
 
 @pytest.fixture

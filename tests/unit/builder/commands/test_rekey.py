@@ -7,7 +7,7 @@ import pytest
 from nodebake.builder.commands import main
 from nodebake.builder.credentials.certificates import admin_conf, rotation_conf
 from nodebake.builder.util.errors import BakeError
-from tests.support.build_host import Host
+from tests.support.builder.build_host import Host
 
 
 @pytest.mark.slow

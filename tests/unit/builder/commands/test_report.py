@@ -11,8 +11,9 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from tests.support import artifacts, samples
-from tests.support.build_host import FILE, Host
+from tests.support import samples
+from tests.support.builder import artifacts
+from tests.support.builder.build_host import FILE, Host
 
 LONG_NAME = "w" * 63
 CLUSTER = f"""

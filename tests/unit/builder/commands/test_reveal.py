@@ -14,9 +14,9 @@ from nodebake.protocol import paths
 from nodebake.protocol.updates import facts
 from nodebake.protocol.updates.ancestry import Head
 from tests.support import samples
-from tests.support.build_host import FILE, Host
-from tests.support.cluster_files import merged
-from tests.support.libcrypt import crypt
+from tests.support.builder.build_host import FILE, Host
+from tests.support.builder.cluster_files import merged
+from tests.support.security.libcrypt import crypt
 
 CLUSTER = FILE + "pools: [{name: worker, role: worker, count: 2, firstAddress: 192.168.10.21}]\n"
 HASH = f"$6$salt${'a' * 86}"

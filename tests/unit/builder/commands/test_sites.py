@@ -1,4 +1,4 @@
-"""Commands for a directory of sites. integration/test_many_sites.py builds their artifacts."""
+"""Commands for a directory of sites. integration/sites/test_many_sites.py builds their artifacts."""
 
 import json
 import os
@@ -18,7 +18,7 @@ from nodebake.builder.commands.new import create_site
 from nodebake.builder.commands.site_builds import OWN_TASKS, SHARED_TASKS
 from nodebake.builder.util.workers import CORES
 from tests.conftest import ROOT
-from tests.support import many_sites
+from tests.support.sites import many_sites
 
 Doit = Callable[..., subprocess.CompletedProcess[str]]
 

@@ -17,7 +17,7 @@ from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.installation import RECIPES
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
-from tests.support.build_host import FILE, Host
+from tests.support.builder.build_host import FILE, Host
 
 SERVICE = "{apiVersion: v1, kind: Service, metadata: {name: a, namespace: default}, spec: {type: LoadBalancer}}\n"
 

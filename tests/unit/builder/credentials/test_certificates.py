@@ -21,8 +21,9 @@ from nodebake.builder.credentials.store import Secrets
 from nodebake.builder.model.cluster import Cluster, Endpoint, KeyType, Node
 from nodebake.builder.model.files import File
 from nodebake.builder.model.lifetimes import Lifetimes
-from tests.support import samples, tables
-from tests.support.certificates import Pair, Refused, data, embedded, handshake
+from tests.support import samples
+from tests.support.manual import tables
+from tests.support.security.certificates import Pair, Refused, data, embedded, handshake
 
 NOW = datetime.now(UTC)  # handshakes use the computer's clock
 PLANE = samples.ha().control_planes[0]

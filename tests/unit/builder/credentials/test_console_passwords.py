@@ -3,7 +3,7 @@
 import re
 
 from nodebake.builder.credentials import console_passwords
-from tests.support.libcrypt import crypt
+from tests.support.security.libcrypt import crypt
 
 SEED = bytes(range(32))
 

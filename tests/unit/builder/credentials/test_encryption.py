@@ -23,8 +23,8 @@ from nodebake.builder.credentials.encryption import ENCRYPTED, LOCAL_COPY
 from nodebake.builder.credentials.store_key import Key
 from nodebake.builder.util.errors import BakeError
 from tests.support import samples
-from tests.support.kills import copies_at_each_step
 from tests.support.samples import with_new_machines
+from tests.support.sites.kills import copies_at_each_step
 
 NOW = datetime(2026, 11, 23, 12, 0, tzinfo=UTC)
 CLUSTER = samples.single()

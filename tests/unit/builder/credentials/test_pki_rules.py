@@ -23,8 +23,9 @@ from nodebake.builder.credentials.profiles import AUTHORITIES, admin_owner, hold
 from nodebake.builder.credentials.store import Secrets
 from nodebake.builder.model.cluster import Cluster, Endpoint, KeyType
 from nodebake.builder.model.lifetimes import Lifetimes
-from tests.support import runbook, samples
-from tests.support.certificates import data, embedded
+from tests.support import samples
+from tests.support.manual import runbook
+from tests.support.security.certificates import data, embedded
 
 NOW = datetime(2026, 11, 23, 12, 0, tzinfo=UTC)
 LINTER = certificate.create_pkix_certificate_validator_container(

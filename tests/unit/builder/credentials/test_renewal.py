@@ -13,7 +13,7 @@ from nodebake.builder.credentials.store import Secrets
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.lifetimes import Lifetimes
 from tests.support import samples
-from tests.support.certificates import data, embedded
+from tests.support.security.certificates import data, embedded
 
 START = datetime(2027, 1, 1, tzinfo=UTC)
 CLUSTER = samples.ha()

@@ -11,7 +11,7 @@ from nodebake.builder.credentials import certificates, rotation, store
 from nodebake.builder.credentials.profiles import ETCD_PKI, PKI
 from nodebake.protocol.updates.rotation import CA, KINDS, SERVICE_ACCOUNT, UnfinishedRotationError
 from tests.support import samples
-from tests.support.certificates import Refused, handshake
+from tests.support.security.certificates import Refused, handshake
 
 CLUSTER = samples.ha()
 NOW = datetime.now(UTC)

@@ -18,8 +18,8 @@ from nodebake.builder.credentials import encryption, pki, store
 from nodebake.builder.credentials.profiles import PROFILES, admin_owner
 from nodebake.builder.util.errors import BakeError
 from tests.support import samples
-from tests.support.kills import copies_at_each_step
 from tests.support.samples import with_new_machines
+from tests.support.sites.kills import copies_at_each_step
 
 ADMIN = admin_owner("admin")
 NOW = datetime(2026, 11, 23, 12, 0, 0, 250, tzinfo=UTC)

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from nodebake.builder.formats import chart_skeleton
-from tests.support.charts import package
+from tests.support.applications.charts import package
 
 
 def test_damaged_and_oversized_charts_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

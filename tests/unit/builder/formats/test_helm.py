@@ -1,4 +1,4 @@
-"""Pack chart directories. integration/test_chart_checks.py compares the result with Helm's."""
+"""Pack chart directories. integration/applications/test_chart_checks.py compares the result with Helm's."""
 
 import os
 from pathlib import Path

@@ -11,7 +11,7 @@ from nodebake.builder.render import network, overlays
 from nodebake.builder.sources.components import versions_of
 from nodebake.builder.util.installation import RECIPES
 from tests.support import samples
-from tests.support.cluster_files import NOW, cluster, load, merged, node
+from tests.support.builder.cluster_files import NOW, cluster, load, merged, node
 
 
 @pytest.mark.parametrize(("name", "machines"), [("single", 1), ("ha", 2), ("large", 2), ("external-etcd", 3)])

@@ -11,7 +11,7 @@ from nodebake.builder.lab.rehearsal.settling import Settling
 from nodebake.builder.lab.rehearsal.verdicts import SiteState, Snapshot, Status, Verdict
 from nodebake.protocol.updates.rollout import CONFIG_MAP, Rollout, RolloutState
 from tests.support import samples
-from tests.support.cluster_files import NOW
+from tests.support.builder.cluster_files import NOW
 
 WAITING = replace(
     Rollout("", 2, 0, batch_percent=10, timeout=600, canary_time=1),

@@ -16,7 +16,7 @@ from nodebake.builder.model.cluster import HelmChart, LocalVolume, Registry
 from nodebake.builder.util.errors import Location
 from nodebake.protocol.types import Json
 from tests.support import samples
-from tests.support.cluster_files import NOW
+from tests.support.builder.cluster_files import NOW
 
 READY, UNTESTABLE, WAITING, FAILED = Status
 SITE = samples.ha(

@@ -9,8 +9,8 @@ from nodebake.builder.model.kubernetes import minor_version
 from nodebake.builder.site.outline import outline
 from nodebake.builder.sources.components import load_components
 from nodebake.protocol import versions
-from tests.support.build_host import Host
-from tests.support.cluster_files import cluster, errors, load
+from tests.support.builder.build_host import Host
+from tests.support.builder.cluster_files import cluster, errors, load
 
 
 def test_the_default_is_the_pinned_minor_version() -> None:

@@ -18,7 +18,7 @@ from nodebake.builder.render.settings import with_fields
 from nodebake.protocol import paths
 from nodebake.protocol.machine.daemons import NETWORK_POLICIES
 from tests.support import samples
-from tests.support.layout import payload
+from tests.support.machines.layout import payload
 
 KUBELET = "/etc/kubernetes/kubelet.yaml"
 

@@ -11,8 +11,9 @@ import yaml
 
 from nodebake.builder.model import distribution, sizing
 from nodebake.builder.model.cluster import SCALES, Cluster, Node, Role, scale_of
-from tests.support import runbook, samples
-from tests.support.layout import payload
+from tests.support import samples
+from tests.support.machines.layout import payload
+from tests.support.manual import runbook
 
 SIZES = runbook.section("cluster-sizing")
 

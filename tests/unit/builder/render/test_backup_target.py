@@ -23,9 +23,10 @@ from nodebake.builder.util.errors import BakeErrors
 from nodebake.protocol import paths
 from nodebake.protocol.backups import intervals
 from nodebake.protocol.machine import restarts
-from tests.support import artifacts, cluster_files, samples
-from tests.support.build_host import Host
-from tests.support.certificates import data
+from tests.support import samples
+from tests.support.builder import artifacts, cluster_files
+from tests.support.builder.build_host import Host
+from tests.support.security.certificates import data
 
 PASSWORD = "Secret/of+the/bucket0123456789"
 LOGIN = "username: u, passwordFile: password"

@@ -14,7 +14,7 @@ from nodebake.builder.clusterfile import validation
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.render.overlays import IDENTITY, OVERLAYS
 from tests.conftest import ROOT
-from tests.support.layout import node_files, payload
+from tests.support.machines.layout import node_files, payload
 
 GOLDEN = ROOT / "tests" / "golden"
 NOW = datetime(2027, 1, 1, tzinfo=UTC)

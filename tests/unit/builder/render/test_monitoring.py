@@ -12,8 +12,10 @@ from nodebake.builder.credentials import certificates, store
 from nodebake.builder.model.resources import ADDON_LABEL
 from nodebake.builder.render import monitoring
 from nodebake.protocol import paths
-from tests.support import artifacts, prometheus, samples
-from tests.support.certificates import data
+from tests.support import samples
+from tests.support.builder import artifacts
+from tests.support.monitoring import prometheus
+from tests.support.security.certificates import data
 
 CLUSTER = replace(samples.balanced(), monitoring_namespace="monitoring")
 

@@ -18,7 +18,7 @@ from nodebake.builder.render import objects, operator_objects
 from nodebake.builder.util import compact_json
 from nodebake.builder.util.errors import BakeErrors
 from tests.support import samples
-from tests.support.layout import reserve_network
+from tests.support.machines.layout import reserve_network
 
 ADMINS = ("nodebake:admin:alice:0123456789ab",)
 IMAGES = {"coredns": "registry.k8s.io/coredns/coredns:v1.14.6", "pause": "registry.k8s.io/pause:3.10.2"}

@@ -11,7 +11,7 @@ from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.site import written_secrets
 from nodebake.builder.util.errors import BakeErrors
 from tests.support import samples
-from tests.support.build_host import FILE, Host
+from tests.support.builder.build_host import FILE, Host
 
 EXPORTED = """\
 apiVersion: v1

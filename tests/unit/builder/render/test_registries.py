@@ -9,8 +9,9 @@ from nodebake.builder.credentials import store
 from nodebake.builder.model.cluster import Registry
 from nodebake.protocol import paths
 from nodebake.protocol.artifacts.parts import PartDescription
-from tests.support import artifacts, samples
-from tests.support.layout import IMAGES
+from tests.support import samples
+from tests.support.builder import artifacts
+from tests.support.machines.layout import IMAGES
 
 
 def test_workers_begin_with_different_control_planes_for_a_listed_registry(tmp_path: Path) -> None:

@@ -8,9 +8,10 @@ from nodebake.builder.checks import closure
 from nodebake.builder.render import overlays
 from nodebake.builder.report import firewall
 from nodebake.protocol.machine import restarts
-from tests.support import artifacts, samples
-from tests.support.certificates import private_ca
-from tests.support.cluster_files import cluster, errors, load
+from tests.support import samples
+from tests.support.builder import artifacts
+from tests.support.builder.cluster_files import cluster, errors, load
+from tests.support.security.certificates import private_ca
 
 
 def test_only_a_site_with_a_collector_gets_rsyslog_and_a_firewall_rule(tmp_path: Path) -> None:

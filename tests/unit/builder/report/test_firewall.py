@@ -10,7 +10,8 @@ from nodebake.builder.model.cluster import Cluster, Endpoint, Registry
 from nodebake.builder.model.settings import Settings
 from nodebake.builder.report import firewall, machines
 from nodebake.protocol.machine import ports
-from tests.support import rendered, samples
+from tests.support import samples
+from tests.support.builder import rendered
 
 OWN_BALANCER = samples.ha(name="own", load_balancer="external", control_plane_endpoint=Endpoint("192.168.10.5", 443))
 

@@ -19,9 +19,9 @@ from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol.updates.generation import Generation
 from tests.conftest import ROOT
 from tests.support import samples
-from tests.support.certificates import private_ca
-from tests.support.cluster_files import merged
-from tests.support.reports import ZONES, texts, write
+from tests.support.builder.cluster_files import merged
+from tests.support.builder.reports import ZONES, texts, write
+from tests.support.security.certificates import private_ca
 
 SEPARATE = (ROOT / "recipes/clusters/external-etcd.yaml").read_text()
 

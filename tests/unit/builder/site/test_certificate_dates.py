@@ -11,8 +11,8 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.protocol.updates import ancestry, deadlines, facts
 from nodebake.protocol.updates.ancestry import Head
-from tests.support.build_host import FILE, NOW, Host
-from tests.support.certificates import private_ca
+from tests.support.builder.build_host import FILE, NOW, Host
+from tests.support.security.certificates import private_ca
 
 SITE = FILE + "  - {name: worker-1, role: worker, address: 192.168.10.21}\n"
 

@@ -15,8 +15,8 @@ from nodebake.builder.tasks.steps.machines import Seeds
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol.images.image_archive import unpacked_size
 from nodebake.protocol.images.image_catalog import BakedBlob, Catalog
-from tests.support.build_host import FILE, Host
-from tests.support.cluster_files import merged
+from tests.support.builder.build_host import FILE, Host
+from tests.support.builder.cluster_files import merged
 
 GIB = 1 << 30
 SITE = f"""{FILE}  - {{name: worker-1, role: worker, address: 192.168.10.21}}

@@ -13,9 +13,9 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import Lines
-from tests.support import many_sites
-from tests.support.cluster_files import NOW, SMALL, load
-from tests.support.git import commit, git
+from tests.support.builder.cluster_files import NOW, SMALL, load
+from tests.support.sites import many_sites
+from tests.support.sites.git import commit, git
 
 pytestmark = pytest.mark.needs("git")
 OBJECT = "{apiVersion: v1, kind: Namespace, metadata: {name: shop}}"

@@ -9,9 +9,9 @@ from nodebake.builder.formats.helm import ChartInputs
 from nodebake.builder.model.history import History
 from nodebake.builder.site import earlier_forms
 from nodebake.builder.util.compact_json import Object
-from tests.support.build_host import FILE, Host
-from tests.support.chart_site import item
-from tests.support.receipts import send
+from tests.support.applications.chart_site import item
+from tests.support.builder.build_host import FILE, Host
+from tests.support.updates.receipts import send
 
 
 class Site:

@@ -7,9 +7,9 @@ import pytest
 from nodebake.builder.site import history, iso_renewal
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError
-from tests.support.build_host import FILE, Host, lock_openssl
-from tests.support.cluster_files import merged
-from tests.support.receipts import send
+from tests.support.builder.build_host import FILE, Host, lock_openssl
+from tests.support.builder.cluster_files import merged
+from tests.support.updates.receipts import send
 
 WORKER = "  - {name: worker-1, role: worker, address: 192.168.10.21}\n"
 

@@ -18,8 +18,8 @@ from nodebake.protocol.updates import facts
 from nodebake.protocol.updates.facts import Topic
 from nodebake.protocol.updates.generation import Generation
 from tests.support import samples
-from tests.support.build_host import FILE, Host, lock_openssl
-from tests.support.cluster_files import merged
+from tests.support.builder.build_host import FILE, Host, lock_openssl
+from tests.support.builder.cluster_files import merged
 
 POOL = "pools: [{name: worker, role: worker, count: 3, firstAddress: 192.168.10.21}]\n"
 LOST = Generation(41, "0123456789ab")

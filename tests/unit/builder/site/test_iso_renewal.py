@@ -10,8 +10,8 @@ from nodebake.builder.commands import report
 from nodebake.builder.site import history, iso_renewal
 from nodebake.builder.tasks.steps.update import iso_tasks
 from nodebake.protocol.updates.generation import Generation
-from tests.support.build_host import FILE, Host
-from tests.support.cluster_files import merged
+from tests.support.builder.build_host import FILE, Host
+from tests.support.builder.cluster_files import merged
 
 SITE = FILE + "  - {name: worker-1, role: worker, address: 192.168.10.21}\n"
 GROWN = SITE + "  - {name: worker-2, role: worker, address: 192.168.10.22}\n"

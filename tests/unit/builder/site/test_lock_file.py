@@ -13,8 +13,8 @@ from nodebake.builder.site import lock_file
 from nodebake.builder.sources import records
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.util.errors import BakeError
-from tests.support import stores
-from tests.support.build_host import FILE, Host
+from tests.support.builder.build_host import FILE, Host
+from tests.support.security import stores
 
 WORKER = "  - {name: worker-1, role: worker, address: 192.168.10.21}\n"
 

@@ -18,8 +18,8 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol.updates.generation import Generation
-from tests.support.build_host import FILE, NOW, Host
-from tests.support.cluster_files import merged
+from tests.support.builder.build_host import FILE, NOW, Host
+from tests.support.builder.cluster_files import merged
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ import pytest
 from nodebake.builder.site import history, receipts
 from nodebake.builder.site.context import Build
 from nodebake.protocol.updates.generation import Generation
-from tests.support.build_host import FILE, NOW, Host
-from tests.support.cluster_files import merged
-from tests.support.receipts import send
+from tests.support.builder.build_host import FILE, NOW, Host
+from tests.support.builder.cluster_files import merged
+from tests.support.updates.receipts import send
 
 UNKNOWN = "0123456789ab"
 

@@ -9,8 +9,8 @@ from nodebake.builder.artifacts import node as node_recipe
 from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.site import history
 from nodebake.builder.site.context import Build
-from tests.support.build_host import FILE, Host
-from tests.support.cluster_files import merged
+from tests.support.builder.build_host import FILE, Host
+from tests.support.builder.cluster_files import merged
 
 
 @pytest.fixture

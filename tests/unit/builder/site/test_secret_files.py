@@ -11,9 +11,9 @@ from nodebake.builder.commands import main
 from nodebake.builder.credentials.encryption import Key
 from nodebake.builder.site import secret_files
 from nodebake.builder.util.errors import BakeError
-from tests.support import many_sites
-from tests.support.build_host import FILE, Host
-from tests.support.charts import package
+from tests.support.applications.charts import package
+from tests.support.builder.build_host import FILE, Host
+from tests.support.sites import many_sites
 
 REGISTRY = "registries: [{host: registry.example.internal, username: a, passwordFile: password, machinesPull: all}]\n"
 

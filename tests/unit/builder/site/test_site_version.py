@@ -12,7 +12,7 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol.updates import ancestry
 from tests.conftest import copy_project
-from tests.support.build_host import FILE, Host
+from tests.support.builder.build_host import FILE, Host
 
 
 def build_with(version: str, folder: Path) -> Build:

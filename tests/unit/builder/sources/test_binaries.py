@@ -30,10 +30,10 @@ from nodebake.builder.sources.unpack import unpack
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.statefile import StateFile
 from nodebake.builder.util.workers import CORES
-from tests.support.image_archives import config_of
+from tests.support.dependencies.sources import RecordedProgress, messages, new_run, plant, sha256, tar_gz
+from tests.support.images.image_archives import config_of
 from tests.support.needs import unavailable
 from tests.support.servers import serving
-from tests.support.sources import RecordedProgress, messages, new_run, plant, sha256, tar_gz
 from tests.tools.bump import build_for_pins
 
 RELEASES = "https://releases.invalid/v1.2.3"

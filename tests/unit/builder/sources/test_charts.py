@@ -12,9 +12,9 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.sources import charts, images
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.util.errors import BakeError
-from tests.support.build_host import FILE, Host
-from tests.support.charts import publish_image, upload
-from tests.support.sources import plant
+from tests.support.applications.charts import publish_image, upload
+from tests.support.builder.build_host import FILE, Host
+from tests.support.dependencies.sources import plant
 
 IN_REPO = "{name: a, chart: app, repo: 'https://charts.example/stable/', version: 1.0.0+b}"
 IN_REGISTRY = "{name: a, chart: 'oci://r.example/team/app', version: 1.0.0+b}"

@@ -13,9 +13,9 @@ from nodebake.builder.sources.components import components_of, load_components
 from nodebake.builder.sources.http.download import WrongBytes
 from nodebake.builder.util.errors import BakeError
 from tests.support import samples
-from tests.support.certificates import private_ca
+from tests.support.dependencies.sources import messages, new_run, sha256, tar_gz
+from tests.support.security.certificates import private_ca
 from tests.support.servers import Server, body, serving
-from tests.support.sources import messages, new_run, sha256, tar_gz
 
 COMPONENTS = components_of(replace(samples.single(), kubernetes_version="v1.36.8"))
 KUBERNETES = COMPONENTS["kubernetes"]

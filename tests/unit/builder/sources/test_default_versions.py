@@ -13,9 +13,9 @@ from nodebake.builder.model.versions import numbers
 from nodebake.builder.sources.binaries import lock_entry, with_sources
 from nodebake.builder.sources.components import COMPONENTS, components_of, load_components, versions_of
 from tests.support import samples
-from tests.support.build_host import FILE, NOW, Host
-from tests.support.release_hosts import CDNS, ReleaseHosts, hosts
-from tests.support.sources import new_run
+from tests.support.builder.build_host import FILE, NOW, Host
+from tests.support.dependencies.release_hosts import CDNS, ReleaseHosts, hosts
+from tests.support.dependencies.sources import new_run
 from tests.tools.missing_digests import missing_digests
 
 __all__ = ["hosts"]

@@ -23,10 +23,10 @@ from nodebake.builder.tasks.steps import sources
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol.artifacts.manifest import Part
 from nodebake.protocol.images.image_archive import read_archive
-from tests.support.build_host import FILE, Host
-from tests.support.charts import publish_index
-from tests.support.image_archives import docker, tar_of
-from tests.support.images_step import obtain, without_own_images  # noqa: F401 # a fixture
+from tests.support.applications.charts import publish_index
+from tests.support.builder.build_host import FILE, Host
+from tests.support.images.image_archives import docker, tar_of
+from tests.support.images.images_step import obtain, without_own_images  # noqa: F401 # a fixture
 
 NAME = "models.internal/llama:1"
 ENTRY = f"{{image: model, name: '{NAME}'}}"

@@ -11,8 +11,8 @@ from nodebake.builder.sources.debian import mirrors
 from nodebake.builder.util.errors import BakeError
 from tests.conftest import ROOT
 from tests.support import samples
-from tests.support.build_host import Host
-from tests.support.sources import new_run, sha256
+from tests.support.builder.build_host import Host
+from tests.support.dependencies.sources import new_run, sha256
 
 MACOS = """
 import os, pathlib

@@ -13,10 +13,10 @@ from nodebake.builder.sources import archive_images
 from nodebake.builder.sources.http import known_hosts
 from nodebake.builder.tasks.steps import sources
 from nodebake.builder.util.errors import BakeError, single_errors
-from tests.support.build_host import FILE, Host
-from tests.support.cluster_files import cluster, load
-from tests.support.image_archives import directory_of, docker, merged, oci, tar_of
-from tests.support.images_step import obtain, without_own_images  # noqa: F401 # a fixture
+from tests.support.builder.build_host import FILE, Host
+from tests.support.builder.cluster_files import cluster, load
+from tests.support.images.image_archives import directory_of, docker, merged, oci, tar_of
+from tests.support.images.images_step import obtain, without_own_images  # noqa: F401 # a fixture
 
 pytestmark = pytest.mark.slow
 

@@ -36,8 +36,9 @@ from nodebake.builder.util.statefile import StateFile
 from nodebake.builder.util.warnings import BakeWarning, WarningLog
 from nodebake.protocol.images import image_catalog
 from nodebake.protocol.images.image_archive import read_archive
-from tests.support import artifacts, samples
-from tests.support.image_archives import LAYER, MANIFEST, config_of, docker, oci, tar_of
+from tests.support import samples
+from tests.support.builder import artifacts
+from tests.support.images.image_archives import LAYER, MANIFEST, config_of, docker, oci, tar_of
 
 PULLED_LAYER = gzip.compress(b"layer", mtime=0)
 PULLED_CONFIG = json.dumps(config_of("amd64", 2)).encode()

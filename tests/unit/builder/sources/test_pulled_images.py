@@ -24,11 +24,11 @@ from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from nodebake.protocol.images import image_catalog
 from nodebake.protocol.images.image_archive import OCI
-from tests.support.build_host import FILE, Host
-from tests.support.charts import job, publish_image, publish_index, upload
-from tests.support.image_archives import LAYER, MANIFEST, config_of, docker, tar_of
-from tests.support.images_step import obtain, without_own_images  # noqa: F401 # a fixture
-from tests.support.sources import plant
+from tests.support.applications.charts import job, publish_image, publish_index, upload
+from tests.support.builder.build_host import FILE, Host
+from tests.support.dependencies.sources import plant
+from tests.support.images.image_archives import LAYER, MANIFEST, config_of, docker, tar_of
+from tests.support.images.images_step import obtain, without_own_images  # noqa: F401 # a fixture
 
 APP = "docker.io/team/app:1"
 POOLS = """\

@@ -15,7 +15,7 @@ from nodebake.builder.sources.retries import RetryPolicy
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from tests.support.certificates import private_ca
+from tests.support.security.certificates import private_ca
 from tests.support.servers import body, serving, status
 
 pytestmark = pytest.mark.slow

@@ -13,9 +13,9 @@ from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import COMPONENTS, load_components
 from nodebake.builder.sources.http.download import WrongBytes
 from nodebake.builder.util.errors import BakeError
-from tests.support.release_hosts import CDNS, DEFINITION, ReleaseHosts, hosts
+from tests.support.dependencies.release_hosts import CDNS, DEFINITION, ReleaseHosts, hosts
+from tests.support.dependencies.sources import messages, new_run
 from tests.support.servers import body, status
-from tests.support.sources import messages, new_run
 
 __all__ = ["hosts"]
 

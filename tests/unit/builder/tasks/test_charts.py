@@ -12,8 +12,8 @@ from nodebake.builder.checks.objects import named_images, prerequisites
 from nodebake.builder.render import operator_objects
 from nodebake.builder.site.fingerprint import digest
 from nodebake.builder.tasks.steps.charts import Charts
-from tests.support.build_host import FILE, Host
-from tests.support.charts import package
+from tests.support.applications.charts import package
+from tests.support.builder.build_host import FILE, Host
 
 
 @pytest.mark.parametrize(

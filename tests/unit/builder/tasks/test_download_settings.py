@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from nodebake.builder.util.errors import BakeError
-from tests.support.build_host import FILE, Host
+from tests.support.builder.build_host import FILE, Host
 
 SETTINGS = """\
 downloads:

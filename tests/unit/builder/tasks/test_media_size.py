@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from nodebake.builder.tasks.media_size import check_media_size
-from tests.support.build_host import FILE, Host
+from tests.support.builder.build_host import FILE, Host
 
 WORKERS = "pools: [{name: gpu, role: worker, count: 22, firstAddress: 192.168.10.20}]\n"
 

@@ -9,7 +9,7 @@ from nodebake.builder.sources import records
 from nodebake.builder.tasks.steps.operating_system import OperatingSystems
 from nodebake.builder.tasks.steps.payloads import Payloads
 from nodebake.builder.tasks.steps.step import Step
-from tests.support import reports
+from tests.support.builder import reports
 
 
 @pytest.mark.slow

@@ -21,8 +21,8 @@ from nodebake.builder.util.errors import BakeErrors
 from nodebake.builder.util.installation import PROJECT
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
-from tests.support.build_host import FILE, Host
-from tests.support.receipts import send
+from tests.support.builder.build_host import FILE, Host
+from tests.support.updates.receipts import send
 
 pytestmark = pytest.mark.needs("git")
 REGISTRY = "registries: [{host: registry.example.internal, username: a, passwordFile: password, machinesPull: all}]\n"

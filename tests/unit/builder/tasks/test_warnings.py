@@ -13,7 +13,7 @@ from nodebake.builder.tasks.doit_plugin.tasks import task
 from nodebake.builder.tasks.steps.step import ClusterStep
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
-from tests.support.build_host import FILE, Host
+from tests.support.builder.build_host import FILE, Host
 
 
 class Noisy(ClusterStep):

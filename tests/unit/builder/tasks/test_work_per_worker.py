@@ -16,7 +16,8 @@ from nodebake.builder.tasks.doit_plugin.tasks import tasks
 from nodebake.builder.tasks.steps.machines import Seeds
 from nodebake.builder.tasks.steps.operating_system import OperatingSystems
 from nodebake.builder.tasks.steps.payloads import Payloads
-from tests.support import artifacts, samples
+from tests.support import samples
+from tests.support.builder import artifacts
 
 FEW = 2
 MANY = 230

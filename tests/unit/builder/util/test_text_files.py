@@ -6,7 +6,7 @@ import pytest
 
 from nodebake.builder.util import text_files
 from nodebake.builder.util.errors import BakeError
-from tests.support.saved_forms import FORMS
+from tests.support.builder.saved_forms import FORMS
 
 TEXT = "first\nzwölf\n"
 

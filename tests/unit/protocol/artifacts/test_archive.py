@@ -12,8 +12,8 @@ from nodebake.protocol.artifacts.archive import Archive, BadPartError, header, r
 from nodebake.protocol.artifacts.manifest import ManifestKind, Part, parse
 from nodebake.protocol.artifacts.media import check_archive
 from nodebake.protocol.errors import InstallError
-from tests.support import runbook
-from tests.support.manifests import archive_of, each_byte_flipped, signed, signer
+from tests.support.install.manifests import archive_of, each_byte_flipped, signed, signer
+from tests.support.manual import runbook
 
 FILES = Blob.of("node-files.tar.gz", b"n" * 500)
 LAYER = Blob.of("layers/a.img", b"a" * 512)

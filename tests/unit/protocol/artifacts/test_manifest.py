@@ -7,7 +7,7 @@ from nodebake.protocol.artifacts import manifest
 from nodebake.protocol.artifacts.manifest import Manifest, ManifestKind, Part, claimed_key, parse, verify
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
-from tests.support.manifests import each_byte_flipped, newer_format, signed, signer
+from tests.support.install.manifests import each_byte_flipped, newer_format, signed, signer
 
 SEED = Manifest(ManifestKind.SEED, "id", {"serial": "A 1", "macs": ""}, (Part("a b/c", "5" * 64, 9 << 30),))
 

@@ -9,7 +9,7 @@ import pytest
 from nodebake.protocol.images.image_archive import is_container_image, read_archive
 from nodebake.protocol.types import Json
 from nodebake.protocol.untrusted import InvalidArchive
-from tests.support.image_archives import LAYER, config_of, docker, oci, tar_of
+from tests.support.images.image_archives import LAYER, config_of, docker, oci, tar_of
 
 OWN = json.loads(oci("a")["index.json"])["manifests"][0]["digest"]
 OTHER = f"sha256:{'a' * 64}"

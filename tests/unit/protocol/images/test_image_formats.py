@@ -16,7 +16,17 @@ from nodebake.protocol.images import image_files
 from nodebake.protocol.images.image_archive import Unnamed, read_archive
 from nodebake.protocol.images.image_names import NAME, REF_NAME, near_misses
 from nodebake.protocol.untrusted import InvalidArchive
-from tests.support.image_archives import INDEX, LAYER, MANIFEST, config_of, directory_of, docker, merged, oci, tar_of
+from tests.support.images.image_archives import (
+    INDEX,
+    LAYER,
+    MANIFEST,
+    config_of,
+    directory_of,
+    docker,
+    merged,
+    oci,
+    tar_of,
+)
 
 APP = "r.example/team/app:1"
 OWN = json.loads(oci("a")["index.json"])["manifests"][0]["digest"]

@@ -28,7 +28,8 @@ from nodebake.protocol.machine import restarts
 from nodebake.protocol.machine.daemons import enabled_units
 from nodebake.protocol.machine.restarts import Content, Files
 from tests.conftest import ROOT
-from tests.support import artifacts, samples
+from tests.support import samples
+from tests.support.builder import artifacts
 
 CLUSTER = samples.ha(network_policy=True)
 API = "kube-apiserver, kube-controller-manager, kube-scheduler, nodebake-controller"

@@ -4,7 +4,7 @@ import pytest
 
 from nodebake.protocol.updates.ancestry import Head, artifact_refusal, bundle_refusal, combine, describe, refusal
 from nodebake.protocol.updates.facts import FIXED, REVOKED, Topic
-from tests.support.generations import ADOPTION, FIRST, FORK, NEWEST, REKEYED, child
+from tests.support.updates.generations import ADOPTION, FIRST, FORK, NEWEST, REKEYED, child
 
 ID = NEWEST.generation.digest
 

@@ -13,7 +13,7 @@ from nodebake.agent.host.system import System
 from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.updates.generation_record import Finished, GenerationRecord
 from nodebake.protocol.updates.rotation import Keys
-from tests.support.generations import FIRST, FORK, NEWEST, REKEYED, build, target_after
+from tests.support.updates.generations import FIRST, FORK, NEWEST, REKEYED, build, target_after
 
 EMPTY = GenerationRecord()
 

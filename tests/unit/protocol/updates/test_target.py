@@ -10,7 +10,7 @@ from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.updates.generation import Generation
 from nodebake.protocol.updates.rollout import Rollout, RolloutState
 from nodebake.protocol.updates.target import TARGET, Build, ClusterTarget, latest
-from tests.support.generations import build, target_after
+from tests.support.updates.generations import build, target_after
 
 
 @pytest.mark.parametrize(

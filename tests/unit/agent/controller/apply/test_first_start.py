@@ -1,4 +1,4 @@
-"""Test what a new cluster withholds. tests/integration/test_first_start.py has the real programs."""
+"""Test what a new cluster withholds. tests/integration/backup/test_first_start.py has the real programs."""
 
 from dataclasses import replace
 from pathlib import Path

@@ -17,7 +17,7 @@ from nodebake.agent.controller.objects.checkpoint import Checkpoint
 from nodebake.agent.kube.client import ApiError
 from nodebake.protocol.kubernetes.helm_records import REVISION_LABEL
 from nodebake.protocol.types import Json
-from tests.support.coordinator import STARTED
+from tests.support.updates.coordinator import STARTED
 
 
 def revision(version: int, status: str) -> Json:

@@ -12,7 +12,7 @@ from nodebake.agent.controller.charts.managed_releases import HookRun, ManagedRe
 from nodebake.agent.update.coordinator import commit
 from nodebake.agent.update.coordinator.scheduler import HelmProgress, Observation, advance
 from nodebake.protocol.updates.rollout import RolloutState
-from tests.support.coordinator import STARTED
+from tests.support.updates.coordinator import STARTED
 
 FAILED = Hook("Job shop/migrate", "10:00", State.FAILED, [])
 RESUMED = replace(STARTED, attempt=1)

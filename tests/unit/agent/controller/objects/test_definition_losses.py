@@ -4,7 +4,7 @@ import pytest
 
 from nodebake.agent.controller.objects.definition_losses import between
 from nodebake.protocol.types import Json
-from tests.support.widgets import CHANGES, NEW, OLD, WEBHOOK, definition
+from tests.support.applications.widgets import CHANGES, NEW, OLD, WEBHOOK, definition
 
 
 def live(item: Json, *stored: str) -> Json:

@@ -5,7 +5,7 @@ from dataclasses import replace
 from nodebake.agent.etcd.member.decide import Enrol, KeepRunning, Remove, Search, Start, StoreRecord, Wait, decide
 from nodebake.agent.etcd.member.state import ListedMember, MemberRecord, MemberState, Origin, Quorum
 from nodebake.protocol.updates.ancestry import Head
-from tests.support.generations import ADOPTION, FIRST, FORK, NEWEST
+from tests.support.updates.generations import ADOPTION, FIRST, FORK, NEWEST
 
 ROSTER = {name: f"https://{name}:2380" for name in "abc"}
 LISTED = tuple(ListedMember(number, name, url) for number, (name, url) in enumerate(ROSTER.items(), start=1))

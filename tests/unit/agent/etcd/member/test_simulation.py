@@ -8,7 +8,7 @@ import pytest
 from nodebake.agent.etcd.member import decide, recovery
 from nodebake.agent.etcd.member.recovery import RecoveryPlan
 from nodebake.agent.etcd.member.state import ClusterView, answering
-from tests.support.etcd_simulation import Machine, World
+from tests.support.etcd.etcd_simulation import Machine, World
 from tests.support.seeds import new_seeds
 
 

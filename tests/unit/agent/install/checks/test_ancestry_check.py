@@ -15,9 +15,9 @@ from nodebake.protocol import paths
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.updates.ancestry import Head
 from nodebake.protocol.updates.generation_record import GenerationRecord
-from tests.support.follower import VERSIONS
-from tests.support.generations import ADOPTION, FIRST, FORK, NEWEST, REKEYED
-from tests.support.machine import Machine
+from tests.support.machines.machine import Machine
+from tests.support.updates.follower import VERSIONS
+from tests.support.updates.generations import ADOPTION, FIRST, FORK, NEWEST, REKEYED
 
 
 def artifact(machine: Machine, head: Head) -> Artifact:

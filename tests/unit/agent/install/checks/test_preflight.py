@@ -9,7 +9,7 @@ from nodebake.agent.install.checks import preflight
 from nodebake.protocol import paths
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import FIRST_BOOT_REASONS
-from tests.support.machine import WANTS, Machine
+from tests.support.machines.machine import WANTS, Machine
 
 ROLE = "NODE_NAME=worker-1\nROLE={role}\nSWAP={swap}\n"
 ETCD = {

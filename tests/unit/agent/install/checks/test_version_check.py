@@ -11,7 +11,7 @@ from nodebake.agent.install import main
 from nodebake.agent.install.artifact import Artifact
 from nodebake.protocol import paths
 from nodebake.protocol.exit_codes import ExitCode
-from tests.support.machine import Machine, without_host
+from tests.support.machines.machine import Machine, without_host
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from nodebake.protocol import paths
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.machine.choices import Choices
 from nodebake.protocol.machine.data_disks import label as label_of
-from tests.support.machine import Machine
+from tests.support.machines.machine import Machine
 
 pytestmark = pytest.mark.needs("blkid", "mkfs.ext4")
 SIZE = 4 << 20

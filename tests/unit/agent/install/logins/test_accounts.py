@@ -14,8 +14,8 @@ from nodebake.builder.render.overlays import OVERLAYS
 from nodebake.protocol import os_image, paths
 from nodebake.protocol.updates.ancestry import Head
 from nodebake.protocol.updates.facts import LOGINS, Topic, login_ids
-from tests.support.generations import FIRST, FORK, NEWEST, REKEYED
-from tests.support.machine import Machine
+from tests.support.machines.machine import Machine
+from tests.support.updates.generations import FIRST, FORK, NEWEST, REKEYED
 
 pytestmark = pytest.mark.needs("root", "useradd")
 HASH = f"$6$salt${'a' * 86}"

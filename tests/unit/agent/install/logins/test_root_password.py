@@ -6,7 +6,7 @@ import pytest
 
 from nodebake.agent.install.logins import accounts, root_password
 from nodebake.protocol import os_image, paths
-from tests.support.machine import Machine
+from tests.support.machines.machine import Machine
 
 pytestmark = pytest.mark.needs("root", "useradd")
 HASH = f"$6$salt${'a' * 86}"

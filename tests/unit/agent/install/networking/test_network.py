@@ -15,7 +15,7 @@ from nodebake.builder.render.network import node_file
 from nodebake.protocol import paths
 from nodebake.protocol.exit_codes import ExitCode
 from tests.support import samples
-from tests.support.machine import Killed, Machine
+from tests.support.machines.machine import Killed, Machine
 
 
 class Host:

@@ -21,7 +21,7 @@ from nodebake.protocol import paths
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.machine.choices import Choices
 from tests.support import samples
-from tests.support.machine import Machine
+from tests.support.machines.machine import Machine
 
 OWN = "192.168.10.21/24"
 MOVE = "10.20.0.21/24 --gateway 10.20.0.1"

@@ -20,8 +20,8 @@ from nodebake.protocol import paths
 from nodebake.protocol.artifacts.payload import NODE_FILES, mount_point
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
-from tests.support.generations import FIRST, REKEYED
-from tests.support.machine import UNITS, Machine
+from tests.support.machines.machine import UNITS, Machine
+from tests.support.updates.generations import FIRST, REKEYED
 
 KEY = "/etc/kubernetes/pki/node.key"
 

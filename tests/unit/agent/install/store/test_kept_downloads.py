@@ -21,8 +21,8 @@ from nodebake.builder.model.files import File
 from nodebake.protocol import paths
 from nodebake.protocol.artifacts.manifest import Part
 from nodebake.protocol.artifacts.payload import Payload
-from tests.support.follower import MANIFEST, TARGET
-from tests.support.machine import Machine
+from tests.support.machines.machine import Machine
+from tests.support.updates.follower import MANIFEST, TARGET
 
 NODE_FILES = node.pack([File(paths.NODE_JSON, data=b"{}")], mtime=0)
 

@@ -8,10 +8,10 @@ import pytest
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.updates.rollout import MachineReport, Phase
 from nodebake.protocol.updates.rotation import CA, Keys, RotationStep
-from tests.support.claim_data import ClaimData
-from tests.support.coordinator import Cluster
-from tests.support.generations import FIRST, child
-from tests.support.plans import Site
+from tests.support.backup.claim_data import ClaimData
+from tests.support.updates.coordinator import Cluster
+from tests.support.updates.generations import FIRST, child
+from tests.support.updates.plans import Site
 
 Output = pytest.CaptureFixture[str]
 SECOND = child(FIRST, 2)

@@ -31,10 +31,10 @@ from nodebake.protocol.updates.facts import NODEBAKE, REQUESTED, REVOKED, Facts,
 from nodebake.protocol.updates.rollout import MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.updates.rotation import CA, Keys, RotationStep
 from nodebake.protocol.updates.update_round import MachineEntry
-from tests.support.coordinator import MACHINES, MANIFEST, STARTED, Cluster, overwrite, reconcile
-from tests.support.follower import VERSIONS
-from tests.support.generations import FIRST, NEWEST, REKEYED, child, target_after
-from tests.support.plans import Site
+from tests.support.updates.coordinator import MACHINES, MANIFEST, STARTED, Cluster, overwrite, reconcile
+from tests.support.updates.follower import VERSIONS
+from tests.support.updates.generations import FIRST, NEWEST, REKEYED, child, target_after
+from tests.support.updates.plans import Site
 
 Output = pytest.CaptureFixture[str]
 OFFLINE = MachineReport(phase=Phase.OFFLINE)

@@ -17,9 +17,9 @@ from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.updates.facts import Topic
 from nodebake.protocol.updates.rollout import MachineReport, Phase
 from nodebake.protocol.updates.target import ClusterTarget
-from tests.support.coordinator import Cluster
-from tests.support.generations import FIRST, NEWEST, REKEYED, build
-from tests.support.plans import Site
+from tests.support.updates.coordinator import Cluster
+from tests.support.updates.generations import FIRST, NEWEST, REKEYED, build
+from tests.support.updates.plans import Site
 
 
 @pytest.fixture

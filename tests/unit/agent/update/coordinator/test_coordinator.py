@@ -16,7 +16,7 @@ from nodebake.agent.update.machine.assessment import next_action
 from nodebake.protocol import paths
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.updates.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
-from tests.support.coordinator import STARTED, Cluster, overwrite, reconcile
+from tests.support.updates.coordinator import STARTED, Cluster, overwrite, reconcile
 
 
 def test_the_leader_drains_activates_and_uncordons_a_worker(cluster: Cluster) -> None:

@@ -1,4 +1,4 @@
-"""Test drains with a fake API server. tests/integration/test_rollout.py uses the real one."""
+"""Test drains with a fake API server. tests/integration/updates/test_rollout.py uses the real one."""
 
 from unittest.mock import Mock
 

@@ -17,7 +17,7 @@ from nodebake.agent.update.coordinator.main import Coordinator
 from nodebake.agent.update.coordinator.readiness import WorkloadCheck
 from nodebake.agent.update.coordinator.scheduler import Readiness
 from nodebake.protocol.updates.rollout import MachineReport, Phase, Rollout, RolloutState
-from tests.support.coordinator import STARTED, Cluster, overwrite
+from tests.support.updates.coordinator import STARTED, Cluster, overwrite
 
 VERIFYING = replace(STARTED, state=RolloutState.VERIFYING, timeout=600)
 

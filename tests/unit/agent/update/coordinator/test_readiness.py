@@ -21,9 +21,9 @@ from nodebake.protocol.updates import approvals
 from nodebake.protocol.updates.generation import Generation
 from nodebake.protocol.updates.rollout import MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.updates.target import Build, ClusterTarget
-from tests.support.coordinator import Cluster, reconcile
-from tests.support.generations import REKEYED, build
-from tests.support.plans import Site
+from tests.support.updates.coordinator import Cluster, reconcile
+from tests.support.updates.generations import REKEYED, build
+from tests.support.updates.plans import Site
 
 TARGET = ClusterTarget(Build(Generation(2), "last"), Build(Generation(2), "last"))
 VERIFYING = Rollout(

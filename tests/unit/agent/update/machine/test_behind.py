@@ -23,7 +23,7 @@ from nodebake.protocol.updates.generation_record import Finished, GenerationReco
 from nodebake.protocol.updates.rotation import ENCRYPTION, Keys, RotationStep
 from nodebake.protocol.updates.target import Build, ClusterTarget
 from nodebake.protocol.updates.update_round import UpdateRound
-from tests.support.follower import TARGET, VERSIONS, Worker
+from tests.support.updates.follower import TARGET, VERSIONS, Worker
 
 KEYS = Keys(["first"], [ENCRYPTION], RotationStep.USE)
 CLUSTER = Finished(Generation(7), KEYS, {"kubernetes": "v1.37.1"})

@@ -10,8 +10,8 @@ from nodebake.agent.update.machine.convergence import Bundles, LocalState, Softw
 from nodebake.protocol.updates.generation import Lineage
 from nodebake.protocol.updates.target import Position
 from nodebake.protocol.updates.update_round import MachineEntry, UpdateRound
-from tests.support.follower import MANIFEST, VERSIONS
-from tests.support.generations import build, target_after
+from tests.support.updates.follower import MANIFEST, VERSIONS
+from tests.support.updates.generations import build, target_after
 
 
 def software(number: int) -> Software:

@@ -30,8 +30,8 @@ from nodebake.protocol.updates.generation_record import GenerationRecord
 from nodebake.protocol.updates.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.updates.rotation import CA, Keys, RotationStep
 from nodebake.protocol.updates.target import Build
-from tests.support.follower import ASSIGNED, MANIFEST, ROLLBACK, UPDATE, VERSIONS, WAITING, Worker
-from tests.support.generations import FIRST, FORK, NEWEST, REKEYED, child
+from tests.support.updates.follower import ASSIGNED, MANIFEST, ROLLBACK, UPDATE, VERSIONS, WAITING, Worker
+from tests.support.updates.generations import FIRST, FORK, NEWEST, REKEYED, child
 
 
 @pytest.mark.parametrize("rollout", [WAITING, replace(WAITING, assignments={"worker-1": Assignment.DRAIN})])

@@ -16,8 +16,8 @@ from nodebake.agent.update.machine.offers import Offer
 from nodebake.protocol import paths
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.updates.ancestry import Head
-from tests.support.follower import MANIFEST, Worker
-from tests.support.generations import ADOPTION, FIRST, FORK, NEWEST, REKEYED
+from tests.support.updates.follower import MANIFEST, Worker
+from tests.support.updates.generations import ADOPTION, FIRST, FORK, NEWEST, REKEYED
 
 
 def offer(head: Head, entry: str = FINISHED) -> Offer:

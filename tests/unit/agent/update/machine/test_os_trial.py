@@ -27,7 +27,7 @@ from nodebake.protocol.machine import interfaces
 from nodebake.protocol.machine.choices import Choices
 from nodebake.protocol.updates.rollout import MachineReport, Phase, Rollout
 from nodebake.protocol.updates.update_round import SlotContent, SlotImage, UpdateRound
-from tests.support.follower import ASSIGNED, MANIFEST, ROLLBACK, TARGET, WAITING, Worker
+from tests.support.updates.follower import ASSIGNED, MANIFEST, ROLLBACK, TARGET, WAITING, Worker
 
 DIGESTS = {name: hashlib.sha256(f"new {name}".encode()).hexdigest() for name in os_image.SLOT_FILES}
 PARTS = [Part(f"os-amd64/{name}", digest, 1) for name, digest in DIGESTS.items()]

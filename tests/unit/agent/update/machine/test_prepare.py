@@ -25,7 +25,7 @@ from nodebake.protocol.artifacts.manifest import Part
 from nodebake.protocol.artifacts.payload import Payload
 from nodebake.protocol.errors import InstallError, UpdateError
 from nodebake.protocol.exit_codes import ExitCode
-from tests.support.follower import MANIFEST, TARGET
+from tests.support.updates.follower import MANIFEST, TARGET
 
 NEW, INTACT, DAMAGED = (Blob.of(f"images/{name}", name.encode()).part for name in ("new", "intact", "damaged"))
 EMPTY_CONTROL_PLANE = Mock(send=Mock(side_effect=NotFoundError("no such blob")))

@@ -9,7 +9,7 @@ import pytest
 from nodebake.builder.checks.objects import effect
 from nodebake.builder.model.cluster import ManifestFile
 from tests.support import samples
-from tests.support.build_host import FILE, Host
+from tests.support.builder.build_host import FILE, Host
 
 CONTAINER = {"name": "app", "image": "example.internal/app:1"}
 

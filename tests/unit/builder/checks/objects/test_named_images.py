@@ -17,8 +17,8 @@ from nodebake.builder.tasks.steps import sources
 from nodebake.builder.util.compact_json import json_list
 from nodebake.builder.util.errors import BakeError, Location
 from tests.support import samples
-from tests.support.build_host import FILE, Host
-from tests.support.charts import job, publish_image
+from tests.support.applications.charts import job, publish_image
+from tests.support.builder.build_host import FILE, Host
 
 POLICY = """\
 apiVersion: kyverno.io/v1

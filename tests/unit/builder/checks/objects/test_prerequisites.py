@@ -13,7 +13,7 @@ from nodebake.builder.render import operator_objects
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeErrors
 from tests.support import samples
-from tests.support.build_host import FILE, Host
+from tests.support.builder.build_host import FILE, Host
 
 SHOP = resource("v1", "Namespace", "shop")
 SETTINGS = resource("v1", "ConfigMap", "settings")

@@ -11,7 +11,7 @@ from nodebake.builder.model.resources import resource
 from nodebake.protocol.backups import claims
 from nodebake.protocol.types import Json
 from tests.support import samples
-from tests.support.progress import by_name
+from tests.support.builder.progress import by_name
 
 TARGET = BackupTarget("/mnt/backups")
 OWN_COPY = {claims.COMMAND: "pg_basebackup -Ft -D -", claims.PATH: "/data/postgresql"}

@@ -10,7 +10,7 @@ from nodebake.builder.checks.trial_install.installation import Outcome
 from nodebake.builder.checks.trial_install.notes import Notes
 from nodebake.builder.checks.trial_install.selection import Selection
 from nodebake.builder.formats.kubeyaml import Manifest
-from tests.support.chart_site import ADMISSION, claim, custom, definition, deployment, item, service
+from tests.support.applications.chart_site import ADMISSION, claim, custom, definition, deployment, item, service
 
 KEY = bytes(32)
 POLICY = item("ValidatingAdmissionPolicy", "policy", "spec: {paramKind: {kind: Secret}}", ADMISSION)

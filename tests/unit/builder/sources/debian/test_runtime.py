@@ -11,7 +11,7 @@ import pytest
 
 from nodebake.builder.sources.debian import runtime
 from nodebake.builder.util.errors import BakeError
-from tests.support.artifacts import Parts
+from tests.support.builder.artifacts import Parts
 
 TRIPLET = "usr/lib/x86_64-linux-gnu"
 LOADER = "ld-linux-x86-64.so.2"

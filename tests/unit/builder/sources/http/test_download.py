@@ -22,8 +22,8 @@ from nodebake.builder.sources.retries import RetryPolicy
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from tests.support.certificates import private_ca
-from tests.support.image_archives import LAYER, config_of
+from tests.support.images.image_archives import LAYER, config_of
+from tests.support.security.certificates import private_ca
 from tests.support.servers import Answer, Request, Server, body, serving, status
 
 DATA = bytes(range(256)) * 8192  # 2 MiB

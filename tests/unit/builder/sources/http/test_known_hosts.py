@@ -10,10 +10,10 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.sources.http import known_hosts
 from nodebake.builder.tasks.steps import sources
 from nodebake.builder.util.errors import BakeError
-from tests.support import runbook
-from tests.support.build_host import FILE, Host
-from tests.support.charts import publish_image
-from tests.support.images_step import obtain, without_own_images  # noqa: F401 # a fixture
+from tests.support.applications.charts import publish_image
+from tests.support.builder.build_host import FILE, Host
+from tests.support.images.images_step import obtain, without_own_images  # noqa: F401 # a fixture
+from tests.support.manual import runbook
 
 LINE = '- host: "supplier.test:5000"'
 

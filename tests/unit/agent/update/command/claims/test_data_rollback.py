@@ -18,10 +18,10 @@ from nodebake.agent.update.coordinator import held_claims
 from nodebake.protocol.backups.claims import Method
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.updates.rollout import MachineReport, Phase, RolloutState
-from tests.support.claim_data import ClaimData, claim
-from tests.support.coordinator import STARTED, Cluster, reconcile
-from tests.support.generations import FIRST, child
-from tests.support.plans import Site
+from tests.support.backup.claim_data import ClaimData, claim
+from tests.support.updates.coordinator import STARTED, Cluster, reconcile
+from tests.support.updates.generations import FIRST, child
+from tests.support.updates.plans import Site
 
 pytestmark = pytest.mark.slow
 

@@ -20,10 +20,10 @@ from nodebake.protocol.updates import facts
 from nodebake.protocol.updates.ancestry import Head
 from nodebake.protocol.updates.facts import DENIED, LOGINS, Facts, Topic
 from nodebake.protocol.updates.rotation import CA, Keys, RotationStep
-from tests.support.claim_data import ClaimData, claim
-from tests.support.coordinator import STARTED, Cluster
-from tests.support.generations import FIRST, REKEYED, child
-from tests.support.plans import Site
+from tests.support.backup.claim_data import ClaimData, claim
+from tests.support.updates.coordinator import STARTED, Cluster
+from tests.support.updates.generations import FIRST, REKEYED, child
+from tests.support.updates.plans import Site
 
 Output = pytest.CaptureFixture[str]
 SECOND = child(FIRST, 2)

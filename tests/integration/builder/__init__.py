@@ -1,0 +1,1 @@
+"""Integration tests of the build's tasks, checks and artifacts."""

@@ -1,0 +1,1 @@
+"""Integration tests of the command line: `doit`, `nodebake` and `kubectl nodebake`."""

@@ -1,0 +1,262 @@
+"""`kubectl nodebake` with the real kubectl, API server and controller-manager.
+
+There is no kubelet. A wrapper of kubectl ignores the pod's phase, and runs the program of `kubectl exec` on this host.
+"""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+
+from nodebake import kubectl_plugin
+from nodebake.agent.kube.client import APPLY
+from nodebake.agent.kube.client_certificates import Identity
+from nodebake.agent.kube.resources import CONFIG_MAPS, NODES
+from nodebake.builder.credentials.kubeconfig import Credential, kubeconfig
+from nodebake.builder.model.resources import resource
+from nodebake.protocol.updates.rollout import CONFIG_MAP, Assignment, Rollout, RolloutState
+from tests.support import samples
+from tests.support.kubernetes.plane import Stand, begun, eventually, is_ready
+from tests.support.machines.layout import on_loopback
+
+KUBECTL = """#!/bin/bash
+set -- "${{@/--wait=false/--force}}" # no kubelet confirms a deletion
+if [[ " $* " != *" exec "* ]]; then exec {kubectl} "${{@/status.phase=Running/status.phase=Pending}}"; fi
+echo "$*" >~/last-exec
+while [ "$1" != -BIc ]; do shift; done
+cd "$(mktemp -d -p "$HOME")" && exec {python} "$@"
+"""
+
+
+@pytest.fixture(scope="module")
+def stand(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stand]:
+    with begun(tmp_path_factory.mktemp("plugin"), binaries, on_loopback(samples.single())) as (stand, server):
+        server.until_true(lambda: is_ready(stand.admin), "ready")
+        with stand.daemon(stand.artifact(1)):
+            stand.applied(1)
+        for name, status in (("control-1", "Unknown"), ("control-2", "True"), ("control-3", "True")):
+            metadata = {"name": name, "labels": {"node-role.kubernetes.io/control-plane": ""}}
+            stand.admin.call("POST", NODES, {"metadata": metadata})
+            stand.ready(name, status)
+        controllers = "--controllers=-nodelifecycle,-deployment,-daemonset"  # Nodes stay Ready, and get no other pods
+        with stand.machine.running("kube-controller-manager.service", controllers, "--leader-elect=false"):
+            yield stand
+
+
+@dataclass
+class Workstation:
+    stand: Stand
+    folder: Path
+
+    def install(self, name: str, text: str) -> None:
+        (self.folder / name).write_text(text)
+        (self.folder / name).chmod(0o755)
+
+    def log_in(self, user: str, group: str | None = None, server: str = "") -> None:
+        identity = Identity(self.stand.authority, self.folder / "user.pem", user, group)
+        identity.renew_if_due()
+        cluster = {
+            "server": server or self.stand.server,
+            "certificate-authority": str(self.stand.authority.certificate),
+        }
+        config = {
+            "clusters": [{"name": "test", "cluster": cluster}],
+            "users": [{"name": "test", "user": {"client-certificate": "user.pem", "client-key": "user.pem"}}],
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+            "current-context": "test",
+        }
+        self.install("config", json.dumps(config))
+
+    def use_contexts(self, **servers: str) -> None:
+        """Write a kubeconfig like admin.conf, with a context for each control plane's URL."""
+        pem = (self.folder / "user.pem").read_bytes()
+        contexts = {f"site-{name.replace('_', '-')}": url for name, url in servers.items()}
+        authority = self.stand.authority.certificate.read_bytes()
+        self.install("config", kubeconfig(contexts, authority=authority, credential=Credential("a", pem, pem)).decode())
+
+    def store_rollout(self, state: RolloutState, *busy: str, leader: str = "control-2") -> None:
+        assignments = dict.fromkeys(busy, Assignment.ACTIVATE)
+        rollout = Rollout("a", 2, 0, 10, 600, state=state, assignments=assignments, leader=leader)
+        config_map = resource(
+            "v1", "ConfigMap", CONFIG_MAP, data={"message": state, "rollout": json.dumps(rollout.document())}
+        )
+        self.stand.control_plane.call(
+            "PATCH", f"{CONFIG_MAPS}/{CONFIG_MAP}", config_map, query={"fieldManager": "test"}, kind=APPLY
+        )
+
+    def start(self, script: str, nodebake: str = "") -> subprocess.Popen[str]:
+        """Start a script. `nodebake` is the shell code that stands for the machine's command."""
+        self.install("nodebake", f"#!/bin/sh\n{nodebake}\n")
+        command = ["bash", "-ec", f"export HOME=$PWD PATH=$PWD:$PATH KUBECONFIG=$PWD/config; exec 2>&1; {script}"]
+        return subprocess.Popen(command, cwd=self.folder, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)
+
+    def run(self, script: str, nodebake: str = "", exit_code: int = 0) -> str:
+        process = self.start(script, nodebake)
+        output, _ = process.communicate()
+        assert process.returncode == exit_code and "Traceback" not in output, output
+        return output
+
+
+@pytest.fixture
+def workstation(stand: Stand, binaries: Path, tmp_path: Path) -> Iterator[Workstation]:
+    workstation = Workstation(stand, tmp_path)
+    workstation.install("kubectl", KUBECTL.format(kubectl=binaries / "kubectl", python=sys.executable))
+    workstation.install("kubectl-nodebake", Path(kubectl_plugin.__file__).read_text())
+    workstation.log_in("alice", "system:masters")
+    yield workstation
+    stand.control_plane.call("DELETE", CONFIG_MAPS, query={"fieldSelector": f"metadata.name={CONFIG_MAP}"})
+    assert not list(stand.admin.items("/apis/batch/v1/jobs"))
+    assert not list(stand.admin.items("/api/v1/pods"))
+
+
+def read_until(process: subprocess.Popen[str], text: str) -> None:
+    assert process.stdout and any(text in line for line in process.stdout)
+
+
+def test_blobs_answers_and_the_exit_code_arrive(workstation: Workstation) -> None:
+    blob = f"blobs/{'a' * 64}"
+    (workstation.folder / "my b").write_text(f'"{blob}"')
+    (workstation.folder / "blobs").mkdir()
+    (workstation.folder / blob).write_bytes(os.urandom(5_000_000))
+    script = "touch blobs/other; yes | kubectl nodebake update --batch 5 'my b'"
+    command = f'[ "$(ls blobs/*)" = {blob} ] && cmp {blob} ~/{blob} && read answer && echo "$answer: $*"'
+    command += "; echo bad >&2; exit 7"
+    output = workstation.run(script, command, 7)
+    for text in ("running on control-2", "20% of 5.0 MB", "100%", "y: update ./my b --batch=5\n", "bad\n"):
+        assert text in output
+
+
+def test_only_complete_downloads_are_saved(workstation: Workstation) -> None:
+    backup = 'seq 500000 >~/etcd.age; echo "Wrote $HOME/etcd.age. Copy it"'
+    workstation.run("kubectl nodebake backup --output copy; cmp copy etcd.age; [ $(stat -c %a copy) = 600 ]", backup)
+    workstation.run("kubectl nodebake diagnose; grep logs nodebake-*.tar.gz", 'echo logs >"${2#--output=}"')
+    workstation.run("kubectl nodebake restore a/b --output b.tar; grep a/b b.tar", 'echo "$2" >"${3#--output=}"')
+    assert "connection has ended" in workstation.run("kubectl nodebake diagnose --output cut", "kill $PPID", 1)
+    assert "No such file" in workstation.run("kubectl nodebake backup --output cut", "echo Wrote /gone.age", 1)
+    assert not [*workstation.folder.glob("cut"), *workstation.folder.glob(".nodebake*")]
+
+
+def test_status_says_when_the_kubeconfig_expires(workstation: Workstation) -> None:
+    assert "expires" not in workstation.run("kubectl nodebake status"), "this kubeconfig only names a file"
+    workstation.use_contexts(control_2=workstation.stand.server)
+    end = x509.load_pem_x509_certificate((workstation.folder / "user.pem").read_bytes()).not_valid_after_utc
+    assert f"this kubeconfig expires on {end.date()}" in workstation.run("kubectl nodebake status")
+
+
+def test_an_upload_does_not_fill_the_disk(workstation: Workstation) -> None:
+    assert "more free space" in workstation.run("truncate -s 15T big; kubectl nodebake images add big", exit_code=1)
+    failing_write = "truncate -s 20M big; ulimit -f 2000; kubectl nodebake images add big"
+    assert "File too large" in workstation.run(failing_write, exit_code=1)
+
+
+def test_an_interruption_ends_the_machines_command(workstation: Workstation) -> None:
+    command = "trap 'touch ~/withdrawn; exit' TERM; echo preparing; for _ in $(seq 600); do sleep 0.1; done"
+    with workstation.start("exec kubectl nodebake reboot --yes", command) as process:
+        read_until(process, "preparing")
+        process.terminate()
+        assert process.wait() == 128 + signal.SIGTERM
+    eventually((workstation.folder / "withdrawn").exists, "the plan is withdrawn", 20)
+
+
+def test_a_rollout_is_followed_through_an_outage_and_a_new_kubeconfig(workstation: Workstation) -> None:
+    api = workstation.stand.control_plane
+    workstation.store_rollout(RolloutState.UPDATING)
+    command = "echo 'Restart the machines? [y/N] The rollout continues if you interrupt'; exec sleep 600"
+    with workstation.start("exec kubectl nodebake reboot", command) as process:
+        read_until(process, "updating")
+        assert not list(api.items("/api/v1/pods"))
+        workstation.log_in("alice", server="https://127.0.0.1:1")
+        read_until(process, "waiting for the API server")
+        workstation.log_in("revoked")
+        advice = workstation.run("kubectl nodebake status", exit_code=1)
+        assert "old kubeconfig" in advice and "NAME.rotation.conf" in advice
+        read_until(process, "waiting for access")
+        workstation.store_rollout(RolloutState.FINISHED)
+        workstation.log_in("alice", "system:masters")
+        read_until(process, "finished")
+        assert process.wait() == 0
+
+
+@pytest.mark.parametrize("words", ["status", "update", "update resume", "update abort", "update rollback --dry-run"])
+def test_the_machine_that_is_being_updated_is_avoided(workstation: Workstation, words: str) -> None:
+    workstation.use_contexts(control_2=workstation.stand.server, control_3=workstation.stand.server)
+    workstation.store_rollout(RolloutState.UPDATING, "control-2")
+    output = workstation.run(f"kubectl nodebake {words}; cat last-exec")
+    assert "running on control-3" in output and "--context=site-control-3" in output and "paus" not in output
+
+
+def test_a_rollback_avoids_a_control_plane_whose_api_server_is_down(workstation: Workstation) -> None:
+    workstation.use_contexts(control_2="https://127.0.0.1:1", control_3=workstation.stand.server)
+    workstation.store_rollout(RolloutState.ABORTED, leader="control-3")
+    assert "running on control-3" in workstation.run("kubectl nodebake update rollback")
+    assert "refused" in workstation.run("kubectl nodebake update rollback --context site-control-2", exit_code=1)
+
+
+def test_the_next_machine_is_tried_if_no_pod_starts(workstation: Workstation) -> None:
+    workstation.run("sed -i 's/phase=Pending/&,spec.nodeName=control-3/' kubectl")
+    workstation.run("sed -i 's/^START_S = 120/START_S = 10/' kubectl-nodebake")
+    output = workstation.run("echo y | kubectl nodebake update rollback", 'read answer; echo "$answer: $*"')
+    assert "no pod has started on control-2" in output and output.count("y: update rollback") == 1
+
+
+def test_a_rollback_outlasts_the_update_of_its_only_machine(workstation: Workstation) -> None:
+    """The update cuts every connection to the machine, and then stops the API server."""
+    workstation.store_rollout(RolloutState.UPDATING, "control-2")
+    command = '[ -e ~/updated ] || { kill $PPID; exit; }; read answer; echo "$answer: $*"'
+    with workstation.start("exec kubectl nodebake update rollback --node control-2 <<<y", command) as process:
+        read_until(process, "connection has ended")
+        read_until(process, "connection has ended")
+        assert (workstation.folder / "last-exec").read_text().endswith("update pause\n")
+        workstation.store_rollout(RolloutState.PAUSED, "control-2")
+        read_until(process, "waiting for control-2")
+        workstation.log_in("alice", server="https://127.0.0.1:1")
+        read_until(process, "waiting for the API server")
+        (workstation.folder / "updated").touch()
+        workstation.store_rollout(RolloutState.PAUSED)
+        workstation.log_in("alice", "system:masters")
+        read_until(process, "y: update rollback")
+        assert process.wait() == 0
+
+
+def test_without_an_api_server_or_a_kubelet_it_names_the_console(workstation: Workstation) -> None:
+    assert "console or with SSH" in workstation.run("kubectl nodebake status --node control-1", exit_code=1)
+    workstation.log_in("alice", server="https://127.0.0.1:1")
+    problem, remedy = workstation.run("kubectl nodebake status", exit_code=1).splitlines()
+    assert "refused" in problem and "console or with SSH" in remedy
+
+
+def test_an_editor_of_a_namespace_gets_nothing(workstation: Workstation) -> None:
+    """The editor may even read Nodes, DaemonSets and ConfigMaps, and tries the plug-in's pod in the own namespace."""
+    workstation.run(
+        "kubectl create rolebinding eve --clusterrole=edit --user=eve;"
+        "kubectl create clusterrole look --verb=get,list --resource=nodes,daemonsets,configmaps;"
+        "kubectl create clusterrolebinding look --clusterrole=look --user=eve"
+    )
+    workstation.log_in("eve")
+    workstation.run("until kubectl auth can-i create pods && kubectl get nodes; do sleep 0.2; done")
+    assert "jobs.batch is forbidden" in workstation.run("kubectl nodebake status", exit_code=1)
+    job = kubectl_plugin.job("copy", workstation.stand.found(f"{NODES}/control-2"), "pause")
+    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": job["metadata"], **job["spec"]["template"]}
+    workstation.install("pod.json", json.dumps(pod))
+    assert "violates PodSecurity" in workstation.run("kubectl create --validate=false -f pod.json", exit_code=1)
+
+
+@pytest.mark.needs("root", "helm")
+def test_root_on_a_control_plane_needs_no_kubeconfig(workstation: Workstation) -> None:
+    machine = workstation.stand.machine
+    config = machine.path("/etc/kubernetes/root.conf")
+    config.write_text(re.sub("command: .*", "command: nodebake", config.read_text()))
+    authority = workstation.stand.authority
+    agent = "from nodebake.protocol import paths; from nodebake.agent.cli.main import main;"
+    agent += f"paths.KUBERNETES_CA = '{authority.certificate}'; paths.KUBERNETES_CA_KEY = '{authority.key}'; main()"
+    login = f"unset KUBECONFIG HTTPS_PROXY https_proxy; . {machine.path('/etc/profile.d/nodebake-kubectl.sh')}"
+    script = f"{login}; SUDO_USER=bob kubectl auth whoami; helm list"
+    assert "nodebake:login:bob" in workstation.run(script, f'exec {sys.executable} -c "{agent}" "$@"')

@@ -1,0 +1,1 @@
+"""Integration tests of the sites, clusters and records of earlier releases."""

@@ -1,0 +1,1 @@
+"""Integration tests of the content service, which distributes payloads and updates."""

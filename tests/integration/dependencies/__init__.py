@@ -1,0 +1,1 @@
+"""Integration tests of components, packages and their downloads."""

@@ -1,0 +1,1 @@
+"""Integration tests of etcd's members, faults and repairs."""

@@ -1,0 +1,1 @@
+"""Integration tests of installation media, the installer and first boot."""

@@ -1,0 +1,1 @@
+"""Integration tests of Kubernetes' control plane, settings and versions."""

@@ -1,0 +1,1 @@
+"""Integration tests of a machine's operating system, files and settings."""

@@ -1,0 +1,1 @@
+"""Integration tests of metrics, alerts and logs."""

@@ -1,0 +1,1 @@
+"""Integration tests of machine networks, pod networks and network policies."""

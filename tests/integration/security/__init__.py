@@ -1,0 +1,1 @@
+"""Integration tests of keys, certificates, access control and untrusted input."""

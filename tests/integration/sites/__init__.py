@@ -1,0 +1,1 @@
+"""Integration tests of site directories and their history in Git."""

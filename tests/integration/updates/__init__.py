@@ -1,0 +1,1 @@
+"""Integration tests of updates, rollouts and rollbacks."""

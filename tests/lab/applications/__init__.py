@@ -1,0 +1,1 @@
+"""Lab tests of Helm charts, the operator's objects, and the applications that they install."""

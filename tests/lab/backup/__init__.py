@@ -1,0 +1,1 @@
+"""Lab tests of backups, volumes and restores."""

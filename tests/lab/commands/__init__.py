@@ -1,0 +1,1 @@
+"""Lab tests of the command line: `doit`, `nodebake` and `kubectl nodebake`."""

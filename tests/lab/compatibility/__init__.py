@@ -1,0 +1,1 @@
+"""Lab tests of the sites, clusters and records of earlier releases."""

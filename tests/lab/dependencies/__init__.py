@@ -1,0 +1,1 @@
+"""Lab tests of components, packages and their downloads."""

@@ -1,0 +1,1 @@
+"""Lab tests of disk encryption, mirrors and erasure."""

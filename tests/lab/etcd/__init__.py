@@ -1,0 +1,1 @@
+"""Lab tests of etcd's members, faults and repairs."""

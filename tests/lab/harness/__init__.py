@@ -1,0 +1,1 @@
+"""The lab's machinery: containers, virtual machines, the switch, and helpers for whole clusters."""

@@ -1,0 +1,1 @@
+"""Lab tests of installation media, the installer and first boot."""

@@ -1,0 +1,1 @@
+"""Lab tests of Kubernetes' control plane, settings and versions."""

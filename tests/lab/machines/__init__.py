@@ -1,0 +1,1 @@
+"""Lab tests of a machine's operating system, files and settings."""

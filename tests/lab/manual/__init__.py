@@ -1,0 +1,1 @@
+"""Lab tests of the manual and its procedures."""

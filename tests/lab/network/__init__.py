@@ -1,0 +1,1 @@
+"""Lab tests of machine networks, pod networks and network policies."""

@@ -1,0 +1,1 @@
+"""Lab tests of keys, certificates, access control and untrusted input."""

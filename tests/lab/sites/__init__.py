@@ -1,0 +1,1 @@
+"""Lab tests of site directories and their history in Git."""

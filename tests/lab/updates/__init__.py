@@ -1,0 +1,1 @@
+"""Lab tests of updates, rollouts and rollbacks."""

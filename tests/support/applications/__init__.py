@@ -1,0 +1,1 @@
+"""Helpers for tests of Helm charts, the operator's objects, and the applications that they install."""

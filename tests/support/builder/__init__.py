@@ -1,0 +1,1 @@
+"""Helpers for tests of the build's tasks, checks and artifacts."""

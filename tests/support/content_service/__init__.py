@@ -1,0 +1,1 @@
+"""Helpers for tests of the content service, which distributes payloads and updates."""

@@ -1,0 +1,1 @@
+"""Helpers for tests of etcd's members, faults and repairs."""

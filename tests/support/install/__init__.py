@@ -1,0 +1,1 @@
+"""Helpers for tests of installation media, the installer and first boot."""

@@ -1,0 +1,1 @@
+"""Helpers for tests of Kubernetes' control plane, settings and versions."""

@@ -1,0 +1,1 @@
+"""Helpers for tests of a machine's operating system, files and settings."""

@@ -1,0 +1,1 @@
+"""Helpers for tests of metrics, alerts and logs."""

@@ -1,0 +1,1 @@
+"""Helpers for tests of machine networks, pod networks and network policies."""

@@ -1,0 +1,1 @@
+"""Helpers for tests of keys, certificates, access control and untrusted input."""

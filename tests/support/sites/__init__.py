@@ -1,0 +1,1 @@
+"""Helpers for tests of site directories and their history in Git."""
