@@ -25,7 +25,7 @@ from nodebake.agent.volumes.set_aside_list import Listing
 from nodebake.protocol import paths
 from nodebake.protocol.backups.claims import Kind
 from nodebake.protocol.errors import AgentError
-from tests.support.memory_api import MemoryApi
+from tests.support.kubernetes.memory_api import MemoryApi
 
 KINDS = ("claim", "namespace", "site", "rollback")
 NOON = datetime(2027, 1, 1, 12, tzinfo=UTC)

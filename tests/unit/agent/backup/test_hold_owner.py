@@ -4,7 +4,7 @@ import pytest
 
 from nodebake.agent.backup import hold_owner
 from nodebake.agent.backup.hold_owner import Hold, Owner
-from tests.support.memory_api import MemoryApi
+from tests.support.kubernetes.memory_api import MemoryApi
 
 PATH = "/api/v1/persistentvolumes/pv"
 

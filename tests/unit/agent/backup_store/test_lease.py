@@ -13,7 +13,7 @@ from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from tests.support.memory_api import MemoryApi
+from tests.support.kubernetes.memory_api import MemoryApi
 
 
 class Site:
