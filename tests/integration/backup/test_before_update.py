@@ -64,7 +64,7 @@ def find(site: Site, outcomes: list[Outcome]) -> list[Found]:
 
 def test_the_data_returns_without_a_target_and_without_restic_also_after_a_second_attempt(site: Site) -> None:
     site.system.path(paths.BACKUP_TARGET).unlink()
-    volume_nodes.install(site.monkeypatch, site.system.root, site.programs, prelude="confined.program = None")
+    volume_nodes.install(site.monkeypatch, site.system.root, site.programs, prelude="sandboxed_restic.program = None")
     site.claim("shop/remote", "true", is_local=False)
     *outcomes, remote = take(site, [*NAMES, "shop/remote"])
     assert remote.describe() == "shop/remote: no clone: the volume is not a local file system"

@@ -41,7 +41,7 @@ from tests.support.machines.layout import Layout
 pytestmark = [pytest.mark.built, pytest.mark.needs("root")]
 
 MB = 1 << 20
-NO_RESTIC = "import importlib; importlib.reload(confined); confined.paths.PROGRAMS = Path('/none')"
+NO_RESTIC = "import importlib; importlib.reload(sandboxed_restic); sandboxed_restic.paths.PROGRAMS = Path('/none')"
 
 
 @pytest.fixture(scope="module")
@@ -185,7 +185,7 @@ def test_a_node_can_only_add_to_its_own_repository(volume: Volume, machine: Layo
 
 
 def test_only_the_complete_archive_of_a_command_becomes_a_copy(volume: Volume, nodes: Callable[..., None]) -> None:
-    nodes(prelude="copier.PATIENCE_S = 1; copier.MAX_UNSTORED_BYTES = 8 << 20")
+    nodes(prelude="volume_to_target.PATIENCE_S = 1; volume_to_target.MAX_UNSTORED_BYTES = 8 << 20")
     (volume.path / "large").write_bytes(os.urandom(3 * MB))
     pack = f"tar -C {volume.path} -c ."
     faults = {
@@ -256,7 +256,7 @@ def test_a_restic_that_hangs_is_ended(volume: Volume, monkeypatch: pytest.Monkey
 
 def test_a_node_cannot_name_a_copy_that_it_has_not_written(volume: Volume, nodes: Callable[..., None]) -> None:
     taken = volume.take()
-    nodes(prelude=f"copier._read = lambda *_: {taken.snapshot!r}")
+    nodes(prelude=f"volume_to_target._read = lambda *_: {taken.snapshot!r}")
     with pytest.raises(AgentError, match="a copy that it has not written"):
         volume.take()
 
@@ -282,7 +282,7 @@ def test_a_node_with_version_0_5_is_copied_and_restored(volume: Volume, nodes: C
 
 
 def test_endless_holes_end_the_copy(volume: Volume, nodes: Callable[..., None]) -> None:
-    nodes(prelude="copier.MAX_UNSTORED_BYTES = 8 << 20")
+    nodes(prelude="volume_to_target.MAX_UNSTORED_BYTES = 8 << 20")
     os.truncate(volume.path / "file", 1 << 40)
     with pytest.raises(AgentError, match="GiB of holes"):
         volume.take()

@@ -16,7 +16,7 @@ from nodebake.agent.backup import node_program
 from nodebake.agent.cli.main import main
 from nodebake.agent.host.system import System
 from nodebake.agent.volume_service import backup_command, sandboxed_restic, volume_to_target
-from nodebake.agent.volume_service import main as serve
+from nodebake.agent.volume_service import main as service
 from nodebake.agent.volumes import tunnel
 from nodebake.agent.volumes.program import Program
 from nodebake.protocol import paths
@@ -92,8 +92,8 @@ def _output_on_this_host(container_id: str, words: Sequence[str]) -> Iterator[IO
 
 def _main() -> None:
     root, restic, prelude = sys.argv[1:4]
-    vars(serve)["System"] = lambda: System(Path(root))
+    vars(service)["System"] = lambda: System(Path(root))
     vars(sandboxed_restic)["program"] = lambda _: Path(restic)
     vars(backup_command)["output"] = _output_on_this_host
-    exec(prelude, globals() | {"copier": volume_to_target})  # noqa: S102
+    exec(prelude, globals() | {"volume_to_target": volume_to_target})  # noqa: S102
     sys.exit(main([word.replace("$$", "$") for word in sys.argv[sys.argv.index(paths.NODEBAKE) + 1 :]]))

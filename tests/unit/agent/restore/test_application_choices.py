@@ -101,7 +101,7 @@ def test_a_claim_returns_to_the_node_of_its_copy_despite_taints_unless_that_node
 
 
 def test_an_interrupted_emptying_does_not_pass_for_a_restore(monkeypatch):
-    monkeypatch.setattr(choice.recall, "find", lambda *_: ([], []))
+    monkeypatch.setattr(choice.set_aside_data, "find", lambda *_: ([], []))
     assert choice._on_nodes(Mock(), Mock(), "shop/db", "", Mock(restored="empty", replaced=[])) is None
 
 

@@ -26,7 +26,7 @@ from nodebake.agent.volume_service import (
     set_aside_expiry,
 )
 from nodebake.agent.volume_service.cloner import clone_space, cloning
-from nodebake.agent.volume_service.rollback_clones import Result, RollbackClones
+from nodebake.agent.volume_service.rollback_clones import RollbackClones
 from nodebake.agent.volumes import calls, scan, set_aside, swap
 from nodebake.agent.volumes.directory import Directory, LocalVolume
 from nodebake.protocol import paths
@@ -265,7 +265,7 @@ def test_the_only_copy_needs_room_for_all_data_even_on_xfs(any_node):
     node = any_node
     first, second = node.volume("first", 12), node.volume("second", 12)
     node.leave_free(33)
-    assert isinstance(node.take(first)[0], Result)
+    assert isinstance(node.take(first)[0], calls.CloneResult)
     [error] = node.take(second)
     assert "no room for a clone" in error.problem
     assert len(node.names()) == 1 and not list(node.system.path("/disk").rglob("clone"))
