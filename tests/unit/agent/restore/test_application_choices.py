@@ -132,6 +132,19 @@ def test_only_the_operator_goes_back_more_than_two_days(monkeypatch, hours):
         assert history.newest_usable({title(SECRET)})[0].moment.run == 1
 
 
+@pytest.mark.parametrize(
+    ("version", "kind", "run"), [("v1", "Pod", 2), ("batch/v1", "Job", 2), ("apps/v1", "Deployment", 1)]
+)
+def test_only_the_loss_of_a_lasting_workload_makes_a_restore_go_back(monkeypatch, version, kind, run):
+    spec = {"containers": []} if kind == "Pod" else {"template": {"spec": {"containers": []}}}
+    workload = {"apiVersion": version, "kind": kind, "metadata": {"name": "writer", "namespace": "shop"}, "spec": spec}
+    stored = {"1": Objects([SECRET, workload]), "2": Objects([SECRET])}
+    saved = [Moment(number, "shop", 0, objects=str(number), is_whole=True) for number in (1, 2)]
+    monkeypatch.setattr(moments.catalog, "listed_copies", lambda *_: [])
+    monkeypatch.setattr(moments.objects, "load", lambda _, name: stored[name])
+    assert moments.History(Mock(index=Mock(moments=saved)), "shop").newest_usable(())[0].moment.run == run
+
+
 @pytest.mark.parametrize(("owner", "ready", "count"), [("Cluster", "False", 1), ("Cluster", "True", 0), ("Job", "", 0)])
 def test_the_pod_of_an_operator_counts_if_it_has_a_restored_claim(owner, ready, count):
     owners = [{"kind": owner, "name": "db", "controller": True}]

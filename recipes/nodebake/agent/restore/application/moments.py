@@ -67,8 +67,9 @@ class Saved:
 
     @property
     def has_workloads(self) -> bool:
-        """True if an object may start pods."""
-        return any(kinds.stage_of(item) == kinds.Stage.WORKLOADS for item in self.items.values())
+        """True if an object may start pods for good. The end of a Pod or a Job is no damage."""
+        lasting = [item for item in self.items.values() if kinds.kind_of(item) not in kinds.RUNS_ONCE]
+        return any(kinds.stage_of(item) == kinds.Stage.WORKLOADS for item in lasting)
 
 
 class History:
