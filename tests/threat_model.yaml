@@ -160,7 +160,7 @@ A read-only kubeconfig is abused:
 
 A tenant attacks the backup of volumes:
   - integration/backup/test_volume_copies.py::test_a_hostile_tenant_stops_only_its_own_copies
-  - unit/agent/volume_service/test_tar_check.py::test_anything_else_is_refused
+  - unit/agent/volume_service/test_backup_command_output.py::test_anything_else_is_refused
   - unit/protocol/backups/test_claims.py::test_an_unusable_command_is_named
   - integration/backup/test_volume_copies.py::test_a_slow_namespace_stops_neither_other_namespaces_nor_a_command
   - integration/backup/test_volume_transport.py::test_a_large_claim_leaves_room_for_a_small_one

@@ -50,7 +50,7 @@ def test_a_control_plane(sample: Sample, monkeypatch: pytest.MonkeyPatch) -> Non
         monkeypatch.setattr(paths, "ETCD_ROSTER", str(system.path(paths.ETCD_ROSTER)))
         check_identity(sample, system, "control-1", generation=2)
         check_installation(sample, system, generation=2)
-        check_cluster_record(sample, system)
+        check_generation_record(sample, system)
         check_last_update(sample, system)
         check_keys(sample, system)
         check_objects(sample, system)
@@ -63,7 +63,7 @@ def test_a_worker(sample: Sample, monkeypatch: pytest.MonkeyPatch) -> None:
         system = sample.machine("worker-1")
         check_identity(sample, system, "worker-1", generation=1)  # the update has changed none of its files
         check_installation(sample, system, generation=1)
-        check_cluster_record(sample, system)
+        check_generation_record(sample, system)
         assert len(system.text(paths.JOINED_CLUSTER) or "") == 36
         volume = sample.volume("default/data")
         assert system.text(f"{volume}/note") == "saved\n"
@@ -165,7 +165,7 @@ def check_installation(sample: Sample, system: System, generation: int) -> None:
         assert PartDescription.parse(system.text(paths.IDENTITY_PART)).encode() == system.read(paths.IDENTITY_PART)
 
 
-def check_cluster_record(sample: Sample, system: System) -> None:
+def check_generation_record(sample: Sample, system: System) -> None:
     installed, updated = sample.generations
     assert move_from_0_3.is_needed(system) == (sample.version == "0.3.0")
     if sample.version == "0.3.0":

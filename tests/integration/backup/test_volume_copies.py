@@ -407,7 +407,7 @@ def test_a_killed_backup_leaves_no_copy_and_blocks_nothing(site: Site, monkeypat
     process.start()
     try:
         eventually((directory / "sent").exists, "restic reads the archive")
-        time.sleep(6)  # longer than a turn lasts without renewals
+        time.sleep(6)  # longer than a lease lasts without renewals
         with pytest.raises(lease.TakenError):
             site.scheduled_run()
         with monkeypatch.context() as patch:

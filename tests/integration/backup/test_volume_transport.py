@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.agent.backup import channel, copy_from_node, restic_gateway
+from nodebake.agent.backup import call_channel, copy_from_node, restic_gateway
 from nodebake.agent.backup_store import write_limit
 from nodebake.agent.backup_store.repository import RepositoryError
 from nodebake.agent.etcd import backup_target
@@ -246,7 +246,7 @@ def test_a_restic_that_hangs_is_ended(volume: Volume, monkeypatch: pytest.Monkey
         while connection.recv(MB):
             pass
 
-    monkeypatch.setattr(channel, "STALL_S", 2)
+    monkeypatch.setattr(call_channel, "STALL_S", 2)
     monkeypatch.setattr(restic_gateway.Gateway, "serve", hang)
     started = time.monotonic()
     with pytest.raises(AgentError, match="has made no progress"):

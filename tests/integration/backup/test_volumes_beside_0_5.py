@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.agent.backup import node
+from nodebake.agent.backup import node_client
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.volumes import calls, set_aside
@@ -74,18 +74,18 @@ def system(tmp_path_factory: pytest.TempPathFactory) -> System:
 
 def test_a_node_with_version_0_5_returns_its_clone(system, release, monkeypatch):
     volume_nodes.install(monkeypatch, system.root, {"restic": ""}, checkout=release)
-    with node.connections(None, is_restore=True):
+    with node_client.connections(None, is_restore=True):
         question = calls.Question("shop/db", VOLUME, CLONE, "")
-        clone = node.call(None, "worker-1", calls.FindClones([question]))["shop/db"].clone
+        clone = node_client.call(None, "worker-1", calls.FindClones([question]))["shop/db"].clone
         assert clone.name == CLONE
-        node.call(None, "worker-1", calls.Hold(VOLUME))
+        node_client.call(None, "worker-1", calls.Hold(VOLUME))
         assert not system.path(VOLUME.path).exists()
         with pytest.raises(AgentError, match=r"on worker-1: .*No such file"):
-            node.call(None, "worker-1", calls.Move(VOLUME, f"{CLONE}0"))
-        node.call(None, "worker-1", calls.Hold(VOLUME))
-        assert node.call(None, "worker-1", calls.Move(VOLUME, CLONE, "", CLONE)).replaced
-        assert node.call(None, "worker-1", calls.Inspect(VOLUME)).restored == CLONE
-        node.call(None, "worker-1", calls.Release(VOLUME))
+            node_client.call(None, "worker-1", calls.Move(VOLUME, f"{CLONE}0"))
+        node_client.call(None, "worker-1", calls.Hold(VOLUME))
+        assert node_client.call(None, "worker-1", calls.Move(VOLUME, CLONE, "", CLONE)).replaced
+        assert node_client.call(None, "worker-1", calls.Inspect(VOLUME)).restored == CLONE
+        node_client.call(None, "worker-1", calls.Release(VOLUME))
     assert (system.path(VOLUME.path) / "file").read_text() == "cloned"
 
 

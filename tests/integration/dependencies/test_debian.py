@@ -246,9 +246,9 @@ def test_versions_are_not_chosen_without_a_security_index(
     elif fault == "another index":
         shutil.copytree(world.archive.root / "dists/trixie-updates", world.security.root / "dists" / apt.SECURITY)
     lock = world.build_host().choices
-    for entrance in (world.choose, world.obtain):
+    for function in (world.choose, world.obtain):
         with pytest.raises(BakeError, match=rf"(?s)cannot choose versions.*{fault}.*accept=securityIndex"):
-            entrance("haproxy")
+            function("haproxy")
     assert not lock.path.exists()
     world.choose("haproxy", accept="securityIndex")
     assert world.choose("haproxy") == [], "a build from the lock file needs no current index"

@@ -1,4 +1,4 @@
-"""A clone that has forgotten `git pull` tries every entrance of a cluster with a real etcd and API server."""
+"""A clone that has forgotten `git pull` tries every way into a cluster with a real etcd and API server."""
 
 import hashlib
 import json

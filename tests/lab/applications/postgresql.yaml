@@ -1,4 +1,4 @@
-# One PostgreSQL server with a volume of the default storage class. applications.py builds its image.
+# One PostgreSQL server with a volume of the default storage class. third_party.py builds its image.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: postgresql, namespace: default}

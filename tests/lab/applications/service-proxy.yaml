@@ -1,4 +1,4 @@
-# A service proxy in pods, for a cluster with kubeProxy: false. applications.py builds its image.
+# A service proxy in pods, for a cluster with kubeProxy: false. third_party.py builds its image.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: service-proxy, namespace: kube-system}

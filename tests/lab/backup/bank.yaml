@@ -1,4 +1,4 @@
-# The server of bank.py. applications.py builds its image.
+# The server of bank.py. applications/third_party.py builds its image.
 apiVersion: v1
 kind: Service
 metadata: {name: bank, namespace: default}

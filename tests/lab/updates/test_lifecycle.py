@@ -170,7 +170,7 @@ def update_again(site: Site) -> None:
 
 
 def refuse_a_fork(site: Site) -> None:
-    """Build from the site's files as they were before the update. No entrance may take that build."""
+    """Build from the site's files as they were before the update. The cluster must refuse that build."""
     lab = site.lab
     folder = lab.cluster.file.parent
     copy_site(lab, folder, lab.folder / "current")

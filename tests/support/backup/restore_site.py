@@ -183,7 +183,7 @@ class Site:
             "nodebake.agent.backup_store.catalog.listed_copies": lambda *_: self.found.copies,
             "nodebake.agent.backup_store.catalog.opened": lambda _: nullcontext(self.found),
             "nodebake.agent.backup.copy_to_node.deliver": self._deliver,
-            "nodebake.agent.backup.node.call": self._call_node,
+            "nodebake.agent.backup.node_client.call": self._call_node,
             "nodebake.agent.backup_store.objects.load": lambda *_: saved,
         }
         for name, replacement in replacements.items():

@@ -12,7 +12,7 @@ from typing import IO
 
 lazy import pytest
 
-from nodebake.agent.backup import node_program
+from nodebake.agent.backup import node_launcher
 from nodebake.agent.cli.main import main
 from nodebake.agent.host.system import System
 from nodebake.agent.volume_service import backup_command, sandboxed_restic, volume_to_target
@@ -50,13 +50,13 @@ def install(
     for directory in (paths.GATEWAYS, paths.RESTIC_CACHES, paths.VOLUME_RUNTIME):
         system.path(directory).mkdir(parents=True, exist_ok=True)
     program = command(root, programs["restic"], prelude, checkout)
-    monkeypatch.setattr(node_program, "this_machine", lambda: system)
-    monkeypatch.setattr(node_program, "SYSTEMD_RUN", program)
-    monkeypatch.setattr(node_program, "KUBECTL", program)
+    monkeypatch.setattr(node_launcher, "this_machine", lambda: system)
+    monkeypatch.setattr(node_launcher, "SYSTEMD_RUN", program)
+    monkeypatch.setattr(node_launcher, "KUBECTL", program)
     if not pods:
-        launch = node_program.Launcher
+        launch = node_launcher.Launcher
         monkeypatch.setattr(
-            node_program, "prepare", lambda _api, _node, words, *_, **__: launch([*program, paths.NODEBAKE, *words])
+            node_launcher, "prepare", lambda _api, _node, words, *_, **__: launch([*program, paths.NODEBAKE, *words])
         )
     if not relay:
         monkeypatch.setattr(tunnel, "_address_for", lambda *_: "")

@@ -1,1 +1,1 @@
-"""The control plane's side of backups and restores. It calls the nodes (node.py), and trusts none of their answers."""
+"""The control plane's side of backups and restores. It calls the nodes, and trusts none of their answers."""

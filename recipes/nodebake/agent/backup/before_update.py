@@ -27,7 +27,7 @@ from ..kube.client import Api, ApiError, get_object
 from ..volumes.calls import CloneResult, FindClones, FoundClone, Question
 from ..volumes.directory import LocalVolume
 from ..volumes.set_aside import Entry
-from . import copy_from_node, moment, node, save
+from . import copy_from_node, moment, node_client, save
 from .copy_from_node import CloneOrder
 from .set_aside_data import Kept
 
@@ -142,7 +142,7 @@ def find(api: Api, traces: Mapping[str, Trace]) -> dict[str, Found]:
             by_node[volume.node].append(Question(claim.name, volume, trace.clone, trace.fingerprint))
     for node_name, questions in by_node.items():
         try:
-            answers = node.call(api, node_name, FindClones(questions))
+            answers = node_client.call(api, node_name, FindClones(questions))
         except AgentError as error:
             states |= {question.claim: Found(problem=str(error)) for question in questions}
             continue

@@ -22,7 +22,7 @@ from ..host.log import printable
 from ..kube.client import Api
 from ..volumes.calls import Access, Answer, CloneResult, Command, CopyVolumes, Task
 from ..volumes.directory import LocalVolume
-from . import node, restic_gateway
+from . import node_client, restic_gateway
 from .restic_gateway import Gateway
 
 log = logging.getLogger(__name__)
@@ -117,7 +117,7 @@ def _call(
     check: Callable[[], int] = int,
     stop: threading.Event | None = None,
 ) -> dict[str, Answer]:
-    answers = node.call(api, node_name, request, check, stop)
+    answers = node_client.call(api, node_name, request, check, stop)
     for task in request.tasks:
         if task.keeps_clone and (result := answers.get(task.claim, Answer()).clone):
             clone_order.results[task.claim] = result

@@ -18,7 +18,7 @@ from ..kube.client import Api
 from ..volumes import tar_stream, tunnel
 from ..volumes.calls import Access, Fill, Replaced
 from ..volumes.directory import LocalVolume
-from . import node, node_program, restic_gateway, set_aside_data
+from . import node_client, node_launcher, restic_gateway, set_aside_data
 from .set_aside_data import Kept
 
 log = logging.getLogger(__name__)
@@ -45,7 +45,7 @@ def _deliver_archive(api: Api, volume: LocalVolume, source: Copy | Kept, label: 
     """The control plane reads the archive. A repository of 0.4.0 has all claims, so no node may get its password."""
     end_mark = os.urandom(16).hex()
     sender = _Sender(_archive_of(api, source), end_mark)
-    with tunnel.opened(node_program.this_machine(), volume.node, sender.send) as route:
+    with tunnel.opened(node_launcher.this_machine(), volume.node, sender.send) as route:
         name = source.name if isinstance(source, Copy) else source.entry.claim
         request = Fill(name, volume, source.directory, Access(route, ""), end_mark=end_mark, label=label)
         return _fill(api, request, lambda: sender.sent, lambda: sender.fault)
@@ -54,7 +54,7 @@ def _deliver_archive(api: Api, volume: LocalVolume, source: Copy | Kept, label: 
 def _fill(api: Api, request: Fill, moved: Callable[[], int], fault: Callable[[], Exception | None]) -> Replaced:
     """Call the node. If the source has failed, the control plane knows the better reason."""
     try:
-        return node.call(api, request.volume.node, request, moved)
+        return node_client.call(api, request.volume.node, request, moved)
     except AgentError as error:
         raise fault() or error from None
 

@@ -21,7 +21,7 @@ from ..kube.client import Api
 from ..kube.resources import VOLUMES
 from ..volumes import calls
 from ..volumes.directory import LocalVolume
-from . import claim_pods, hold_owner, node, node_program
+from . import claim_pods, hold_owner, node_client, node_launcher
 from .hold_owner import Hold, Owner
 
 log = logging.getLogger(__name__)
@@ -31,7 +31,7 @@ def describe(api: Api, names: Collection[str]) -> list[str]:
     """Return the lines for a plan that say which workloads stop. Raise AgentError if begin() would refuse."""
     volumes = _volumes(api, names)
     for name in {_local(volume).node for volume in volumes.values()}:
-        node_program.require_ready(api, name)
+        node_launcher.require_ready(api, name)
     pods = claim_pods.find(api, volumes)
     claim_pods.require_replaceable(api, pods, volumes)
     workloads = sorted({claim_pods.workload_of(api, pod) for pod in pods})
@@ -48,7 +48,7 @@ def begin(api: Api, names: Collection[str], hold: Hold) -> None:
             if not hold_owner.read(volume):
                 added.append(name)
             hold_owner.write(api, volume, hold)
-            node.call(api, _local(volume).node, calls.Hold(_local(volume)))
+            node_client.call(api, _local(volume).node, calls.Hold(_local(volume)))
     except AgentError:
         with suppress(AgentError):  # status reports what stays held
             end(api, added)
@@ -68,7 +68,7 @@ def end(api: Api, names: Collection[str]) -> None:
     log.info("starting the pods of %s", ", ".join(volumes))
     claim_pods.renew_waiting(api, volumes)
     for volume in volumes.values():
-        node.call(api, _local(volume).node, calls.Release(_local(volume)))
+        node_client.call(api, _local(volume).node, calls.Release(_local(volume)))
     claim_pods.resume(api, volumes, unfinished(api).keys() - volumes.keys())
     for volume in volumes.values():
         hold_owner.write(api, volume, None)

@@ -145,9 +145,8 @@ class Saver:
 
     def _order(self, claim: Claim) -> Order:
         limit = setting(claims.limit, self._job.manifest)
-        claim = bound_claims.refreshed(
-            self._api, claim
-        )  # the other claims, or the wait for the lease, may have taken hours
+        # The other claims, or the wait for the lease, may have taken hours.
+        claim = bound_claims.refreshed(self._api, claim)
         name = self._contents.keys[-1].of_claim(self._contents.target, claim.uid).name
         repository = catalog.repository_named(self._contents, name)
         repair.prepare(self._contents, repository, is_unfinished=bool(claim.result.unfinished_since))

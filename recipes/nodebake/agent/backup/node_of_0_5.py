@@ -20,8 +20,8 @@ from ..kube.client import Api
 from ..volumes import calls, messages
 from ..volumes.calls import Call
 from ..volumes.directory import LocalVolume
-from . import node_program
-from .channel import QUICK_S, STALL_S, Channel
+from . import node_launcher
+from .call_channel import QUICK_S, STALL_S, Channel
 
 # These programs read the call's fields, and answer as the volume service does. The others have only arguments.
 _WITH_CHANNEL: dict[type, str] = {
@@ -41,8 +41,8 @@ def call(
     *,
     is_restore: bool,
 ) -> Json:
-    """Return the fields of the node's answer. See node.call()."""
-    launcher = node_program.prepare(api, node_name, _words(request), stop, is_restore=is_restore)
+    """Return the fields of the node's answer. See node_client.call()."""
+    launcher = node_launcher.prepare(api, node_name, _words(request), stop, is_restore=is_restore)
     try:
         if type(request) not in _WITH_CHANNEL:
             return _printed_answer(launcher.command, node_name, QUICK_S if request.is_quick else STALL_S)

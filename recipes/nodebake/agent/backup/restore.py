@@ -20,7 +20,7 @@ from ..volumes import swap
 from ..volumes.calls import Inspect, Move
 from ..volumes.directory import EXISTING, LocalVolume
 from ..volumes.set_aside import DELETED
-from . import claim_pods, copy_to_node, hold_owner, node, node_program
+from . import claim_pods, copy_to_node, hold_owner, node_client, node_launcher
 from .set_aside_data import Kept
 
 log = logging.getLogger(__name__)
@@ -65,7 +65,7 @@ def claim_path(name: str) -> str:
 def inspect(api: Api, claim: Json) -> VolumeState:
     """Ask the node about the volume of a bound claim."""
     volume = _volume_of(api, claim)
-    facts = node.call(api, volume.node, Inspect(volume))
+    facts = node_client.call(api, volume.node, Inspect(volume))
     pods = api.items(f"/api/v1/namespaces/{claim['metadata']['namespace']}/pods")
     users = [pod for pod in pods if pod["metadata"]["uid"] in facts.pods and not _is_ending(pod)]
     replaced = list(map(printable, facts.replaced))
@@ -111,11 +111,11 @@ def replace(api: Api, claim: Json, source: Source) -> list[str]:
     log.info("replacing the data on %s, as soon as no pod has the volume mounted", volume.node)
     if isinstance(source, Kept) and source.can_move_to(volume):
         origin = "" if source.entry.volume == volume.path else source.entry.volume
-        result = node.call(api, volume.node, Move(volume, source.entry.name, origin, label))
+        result = node_client.call(api, volume.node, Move(volume, source.entry.name, origin, label))
     elif isinstance(source, Copy | Kept):
         result = copy_to_node.deliver(api, volume, source, label)
     else:
-        result = node.call(api, volume.node, Move(volume, source or "", "", label))
+        result = node_client.call(api, volume.node, Move(volume, source or "", "", label))
     if continued := _series_of(source, claim, manifest):
         series.record(api, claim, continued)
     lines = []
@@ -160,7 +160,7 @@ def bind(api: Api, claim: Json, preferred_node: str) -> Json:
     log.info("waiting until the claim has a volume")
     container = {
         "name": "pause",
-        "image": node_program.pause_image(api),
+        "image": node_launcher.pause_image(api),
         "resources": {"limits": {"cpu": "100m", "memory": "32Mi"}},  # a ResourceQuota may require them
         "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
     }
@@ -178,8 +178,8 @@ def bind(api: Api, claim: Json, preferred_node: str) -> Json:
         current = get_object(api, claim_path(f"{metadata['namespace']}/{metadata['name']}"))
         return current if is_bound(current) else {}
 
-    with node_program.job(api, metadata["namespace"], {"metadata": {"generateName": claim_pods.BINDER}, "spec": spec}):
-        if bound := node_program.wait_for(bound_claim):
+    with node_launcher.job(api, metadata["namespace"], {"metadata": {"generateName": claim_pods.BINDER}, "spec": spec}):
+        if bound := node_launcher.wait_for(bound_claim):
             return bound
     raise AgentError("the claim has got no volume", f"See `kubectl -n {metadata['namespace']} events`, and read {PAGE}")
 

@@ -21,7 +21,7 @@ from ..backup_store.target_status import TargetStatus
 from ..host.system import System
 from ..kube import masters
 from ..kube.client import Api
-from . import node, schedule
+from . import node_client, schedule
 from .copy_from_node import CloneOrder
 from .moment import ObjectsOutcome, Outcome, Saver
 from .schedule import Job
@@ -127,7 +127,10 @@ def check(system: System) -> list[str]:
 
 @contextmanager
 def _writing(system: System, *, is_scheduled: bool = False) -> Iterator[Session]:
-    with session.writing(system, is_scheduled=is_scheduled) as opened, node.connections(opened.api, is_restore=False):
+    with (
+        session.writing(system, is_scheduled=is_scheduled) as opened,
+        node_client.connections(opened.api, is_restore=False),
+    ):
         yield opened
 
 

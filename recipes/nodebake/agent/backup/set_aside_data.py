@@ -23,7 +23,7 @@ from ..volumes.calls import ListSetAside, SendSetAside
 from ..volumes.directory import LocalVolume
 from ..volumes.set_aside import Entry, claim_of
 from ..volumes.tunnel import Tunnel
-from . import channel, node, node_program
+from . import call_channel, node_client, node_launcher
 
 log = logging.getLogger(__name__)
 
@@ -59,7 +59,7 @@ def find(api: Api, claim: str) -> tuple[list[Kept], list[str]]:
     lagging = {volume.node for volume in _being_deleted(api, claim)} & nodes.keys()
     if lagging and all(is_ready(nodes[name]) for name in lagging):
         log.info("waiting until the data of the deleted claim is set aside")
-        node_program.wait_for(lambda: {} if _being_deleted(api, claim) else {"is_done": True})
+        node_launcher.wait_for(lambda: {} if _being_deleted(api, claim) else {"is_done": True})
     doubts = [
         f"{volume.node} has not set aside the data of a deleted claim yet. Start that machine, and wait until"
         f" `kubectl get pv` no longer lists {volume.name}"
@@ -80,7 +80,7 @@ def find(api: Api, claim: str) -> tuple[list[Kept], list[str]]:
 
 def on_node(api: Api, node_name: str, claim: str) -> list[Entry]:
     """Ask one node for the set-aside data of all claims that were named NAMESPACE/CLAIM."""
-    return set_aside_list.checked(node.call(api, node_name, ListSetAside(claim))).entries
+    return set_aside_list.checked(node_client.call(api, node_name, ListSetAside(claim))).entries
 
 
 def attract(api: Api, claim: Json, node_name: str) -> None:
@@ -95,7 +95,7 @@ def chunks_of(api: Api, kept: Kept) -> Iterator[bytes]:
     """Yield the data as a tar archive. Raise AgentError at the end unless the node has confirmed that it is whole."""
     end_mark = os.urandom(16).hex()
     source, sink = socket.socketpair()
-    source.settimeout(channel.STALL_S)
+    source.settimeout(call_channel.STALL_S)
 
     def receive(connection: socket.socket) -> None:
         with sink:
@@ -105,7 +105,7 @@ def chunks_of(api: Api, kept: Kept) -> Iterator[bytes]:
     def order(route: Tunnel) -> None:
         try:
             request = SendSetAside(kept.entry.volume, kept.entry.name, route, end_mark)
-            node.call(api, kept.node, request, lambda: received)
+            node_client.call(api, kept.node, request, lambda: received)
         except (AgentError, OSError):
             with suppress(OSError):
                 source.shutdown(socket.SHUT_RD)
@@ -115,7 +115,7 @@ def chunks_of(api: Api, kept: Kept) -> Iterator[bytes]:
     tail = b""
     with (
         ThreadPoolExecutor(1) as pool,
-        tunnel.opened(node_program.this_machine(), kept.node, receive) as route,
+        tunnel.opened(node_launcher.this_machine(), kept.node, receive) as route,
         source,
         sink,
     ):

@@ -1,4 +1,4 @@
-"""Lease a small document for the backup target into a file and back, with gzip and age."""
+"""Turn a small document for the backup target into a file and back, with gzip and age."""
 
 from __future__ import annotations
 

@@ -157,7 +157,7 @@ def _completed(moments: list[Moment], earlier: set[str], index: Index) -> Index:
 
 
 def _publish(api: Api, contents: Contents, status: TargetStatus) -> None:
-    """TargetStatus that the target works. If it is another one than before, replace what status knows of the copies."""
+    """Record that the target works. If it is another one than before, replace what status knows of the copies."""
     index = contents.index
     begun_again = status.begun_again
     if status.targets:

@@ -27,7 +27,7 @@ from ..status.monitor import HealthMonitor
 from .gauges import Gauge, Sample, exposition
 
 _INTERVAL_S = 30
-_SURVEY_S = 300  # a survey lists all claims and their pods
+_COPIES_S = 300  # each reading lists all claims and their pods
 _MODE = 0o640  # the folder gives its files the server's group
 
 
@@ -40,7 +40,7 @@ class Snapshot:
         self._pems: list[tuple[str, bytes]] = []
         self._certificates: list[Certificate] = []
         self._copy_samples: list[Sample] = []
-        self._next_survey = 0.0
+        self._next_copies = 0.0
 
     def refresh(self) -> float:
         """Write the files, or delete them if the machine serves no metrics. Return the seconds until the next call."""
@@ -86,11 +86,11 @@ class Snapshot:
         yield from self._expiries()
 
     def _copies(self) -> list[Sample]:
-        if time.monotonic() > self._next_survey:
+        if time.monotonic() > self._next_copies:
             from .copies import samples  # needs `cryptography`, which only control planes have
 
             self._copy_samples = samples(self._system)
-            self._next_survey = time.monotonic() + _SURVEY_S
+            self._next_copies = time.monotonic() + _COPIES_S
         return self._copy_samples
 
     def _expiries(self) -> Iterator[Sample]:

@@ -120,9 +120,8 @@ def upload(target: Target, installation: str, workspace: Path) -> None:
     for name, size in wanted.items():
         if present.get(name) != size or name in damaged:
             file.unlink(missing_ok=True)
-            if (
-                missing_bytes := size - tar_stream.usable_bytes(workspace)
-            ) > 0:  # a model must not fill the disk of etcd
+            missing_bytes = size - tar_stream.usable_bytes(workspace)
+            if missing_bytes > 0:  # a model must not fill the disk of etcd
                 problem = f"{workspace.parent} needs {missing_bytes / 1e6 + 1:.0f} MB more free space"
                 raise AgentError(f"cannot upload the update bundles: {problem}")
             with file.open("wb") as part:

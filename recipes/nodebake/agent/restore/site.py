@@ -23,7 +23,7 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.kubernetes.workloads import is_serving
 from nodebake.protocol.updates.ancestry import Head
 
-from ..backup import choice, node
+from ..backup import choice, node_client
 from ..backup_store import added_images, bound_claims, catalog
 from ..backup_store.repository import Repository
 from ..etcd import backup_target, backups, retention, uploads
@@ -98,7 +98,7 @@ def restore(system: System, options: Options) -> None:
             if installed.generation.number < index.generation:  # the site's own agent has other keys and programs
                 os.execv(paths.NODEBAKE, [paths.NODEBAKE, "restore", "site", *_without(options.omitted)])  # noqa: S606
             control_planes.restore_etcd(system, index, progress, options.absent)
-            with masters.connect(system, "nodebake:restore") as api, node.connections(api, is_restore=True):
+            with masters.connect(system, "nodebake:restore") as api, node_client.connections(api, is_restore=True):
                 with _opened_catalog(system) as found:
                     claims = _restore_applications(system, found, progress, options)
                 if restored := [claim.name for claim in claims if claim.fate == Fate.RESTORED]:

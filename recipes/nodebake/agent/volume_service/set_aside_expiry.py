@@ -68,7 +68,7 @@ class Expiry:
         node: The name of its Node.
         awaited: Returns the directories of the lost volumes that pods wait for. After a restore of etcd, a deleted
             claim can be back, and its data must then stay.
-        digests: Returns the result of proofs.digests().
+        digests: Returns the result of verified_copies.digests().
     """
 
     def __init__(

@@ -22,12 +22,12 @@ from ..volumes import scan, set_aside, verified_copies
 from ..volumes.calls import RAISE_LIMIT, Access, Answer, CloneResult, Command, CopyVolumes, Reading, Task
 from ..volumes.directory import Directory
 from . import backup_command, consistent_read, holds, sandboxed_restic
+from .backup_command_output import Archive
 from .caller import Caller
 from .cloner import cloning
 from .consistent_read import View
 from .rollback_clones import RollbackClones, make_room
 from .sandboxed_restic import VOLUME
-from .tar_check import Archive
 
 MAX_UNSTORED_BYTES = 1 << 40  # by default: of an archive, or of the holes in a volume's files, which restic has to read
 PATIENCE_S = 3600.0  # for which a backup command may keep its reader waiting, plus one second for each megabyte

@@ -1,4 +1,4 @@
-"""Lease a directory into a tar stream, and an untrusted tar stream into a new directory."""
+"""Turn a directory into a tar stream, and an untrusted tar stream into a new directory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Still images of volumes on real ext4 and XFS disks, with real writers in real control groups."""
+"""Consistent reads of volumes on real ext4 and XFS disks, with real writers in real control groups."""
 
 import json
 import logging
@@ -59,9 +59,9 @@ class Node:
     def __init__(self, system, disk):
         self.system = system
         self.disk = disk
-        self.images = []
+        self.views = []
         self.copies = []
-        self.during_read = lambda image: None
+        self.during_read = lambda view: None
         self.pod = {"metadata": {"namespace": "shop", "name": "db-0"}, "spec": {"containers": [{"name": "db"}]}}
 
     def volume(self, name="data", parent=None):
@@ -71,11 +71,11 @@ class Node:
         facts = (parent.fingerprint, parent.kind == Kind.LIVE_FILES) if parent else ("", False)
         return consistent_read.Volume(f"pv-{name}", Directory(self.system, path), *facts, 0)
 
-    def read(self, image):
-        self.images.append(image)
-        self.during_read(image)
+    def read(self, view):
+        self.views.append(view)
+        self.during_read(view)
         self.copies.append(self.system.path(f"copy-{len(self.copies)}"))
-        shutil.copytree(image.path, self.copies[-1], symlinks=True, ignore=lambda *_: image.excluded)
+        shutil.copytree(view.path, self.copies[-1], symlinks=True, ignore=lambda *_: view.excluded)
         return str(self.copies[-1])
 
     def copy(self, name="data", parent=None, pause_s=20):
@@ -134,7 +134,7 @@ def test_a_busy_volume_is_copied_as_of_one_moment(any_node, caplog, name):
         assert reading.kind == Kind.PAUSED_FILES
         assert is_one_moment(counters(reading.result))
     assert counters(second.result) > counters(first.result)
-    assert [image.restic_options for image in any_node.images] == [("--force",), IGNORE_INODES]
+    assert [view.restic_options for view in any_node.views] == [("--force",), IGNORE_INODES]
     assert len(pauses(caplog)) == 2
     assert not any_node.clones()
 
@@ -180,7 +180,7 @@ def test_a_quiet_volume_is_read_live_and_an_unchanged_one_not_at_all(node, monke
         first = node.copy()
         second = node.copy(parent=first)
     assert (first.kind, first.is_empty) == (Kind.IDLE_FILES, False)
-    assert [image.path for image in node.images] == [node.disk / "data"]
+    assert [view.path for view in node.views] == [node.disk / "data"]
     assert (second.result, second.fingerprint) == ("", first.fingerprint)
     assert scan.fingerprint((node.disk / "data").rename(node.disk / "deleted")) == first.fingerprint
 
@@ -188,7 +188,7 @@ def test_a_quiet_volume_is_read_live_and_an_unchanged_one_not_at_all(node, monke
 def test_a_job_that_writes_during_the_read_causes_a_clone(node):
     note = node.disk / "data/note"
     note.write_text("0")
-    node.during_read = lambda _: note.write_text(str(len(node.images)))
+    node.during_read = lambda _: note.write_text(str(len(node.views)))
     reading = node.copy()
     assert reading.kind == Kind.PAUSED_FILES
     assert Path(reading.result, "note").read_text() == "1"
@@ -238,7 +238,7 @@ def test_restic_compares_inodes_if_a_file_has_kept_its_size_and_mtime(node, chan
     first = node.copy()
     change(node.disk / "data")
     node.copy(parent=first)
-    assert node.images[-1].restic_options == ()
+    assert node.views[-1].restic_options == ()
 
 
 def test_an_unknown_writer_never_gives_a_wrong_copy(node, monkeypatch):
@@ -254,7 +254,7 @@ def test_an_unknown_writer_never_gives_a_wrong_copy(node, monkeypatch):
 def test_without_a_pause_the_live_files_are_read_and_trusted_only_after_a_full_read(node, caplog):
     caplog.set_level(logging.INFO)
     with container(node.system, node.disk / "data", COUNTER):
-        node.during_read = lambda _: (node.disk / "data/note").write_text(str(len(node.images)))
+        node.during_read = lambda _: (node.disk / "data/note").write_text(str(len(node.views)))
         first = node.copy(pause_s=0)
         second = node.copy(parent=first, pause_s=0)
     assert (second.kind, second.fingerprint) == (Kind.LIVE_FILES, "")
@@ -263,14 +263,14 @@ def test_without_a_pause_the_live_files_are_read_and_trusted_only_after_a_full_r
     node.during_read = lambda _: None
     with container(node.system, node.disk / "data", IDLE):
         assert node.copy(parent=second, pause_s=0).kind == Kind.IDLE_FILES
-    assert [image.restic_options for image in node.images] == [("--force",), (), (), ("--force",)]
+    assert [view.restic_options for view in node.views] == [("--force",), (), (), ("--force",)]
     assert not pauses(caplog)
 
 
 def test_without_a_pause_volumes_that_are_read_at_different_moments_are_not_consistent(node):
-    def write_to_the_other_volume(image):
-        other = "log" if image.volume.name == "pv-data" else "data"
-        (node.disk / other / "note").write_text(str(len(node.images)))
+    def write_to_the_other_volume(view):
+        other = "log" if view.volume.name == "pv-data" else "data"
+        (node.disk / other / "note").write_text(str(len(node.views)))
 
     volumes = [node.volume("data"), node.volume("log")]
     node.during_read = write_to_the_other_volume
@@ -335,13 +335,13 @@ def test_a_clone_keeps_its_distance_from_the_kubelets_threshold(node, monkeypatc
 
 @pytest.mark.parametrize("cause", ["full disk", "pod"])
 def test_a_damaged_clone_is_not_taken_for_a_copy(node, cause):
-    def damage(image):
-        (node.disk / "note").write_text(str(len(node.images)))
-        if len(node.images) == 1 and cause == "pod":
+    def damage(view):
+        (node.disk / "note").write_text(str(len(node.views)))
+        if len(node.views) == 1 and cause == "pod":
             (node.disk / "lost+found/nodebake/clone/data/first").unlink()
-        elif len(node.images) == 1:
+        elif len(node.views) == 1:
             fill(node.disk, 0.01)
-            wait(lambda: not (image.path / "first").stat().st_size)
+            wait(lambda: not (view.path / "first").stat().st_size)
 
     node.during_read = damage
     with container(node.system, node.disk, COUNTER):

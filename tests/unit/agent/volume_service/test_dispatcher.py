@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.backup.channel import Channel
+from nodebake.agent.backup.call_channel import Channel
 from nodebake.agent.volume_service import main
 from nodebake.agent.volumes.calls import Call
 from nodebake.agent.volumes.messages import Request

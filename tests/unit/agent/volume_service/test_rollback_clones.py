@@ -71,21 +71,21 @@ class Node:
 
     def take(self, *volumes, read=None, way_back=1):
         """Return the clones, and the readings if there is a reader."""
-        images = [
+        views = [
             consistent_read.Volume(Path(path).name, Directory(self.system, path), "", False, 0) for path in volumes
         ]
-        keeping = RollbackClones(self.system, way_back, {image.name: image.directory for image in images})
+        kept_clones = RollbackClones(self.system, way_back, {view.name: view.directory for view in views})
         if read is None:
-            consistent_read.keep_all(self.system, images, 20, keeping)
-            return [keeping.results[image.name] for image in images]
+            consistent_read.keep_all(self.system, views, 20, kept_clones)
+            return [kept_clones.results[view.name] for view in views]
         make_room = partial(rollback_clones.make_room, self.system, lambda: self.copies)
-        readings = consistent_read.read_all(self.system, images, 20, read, keeping, make_room)
-        return [keeping.results[image.name] for image in images], readings
+        readings = consistent_read.read_all(self.system, views, 20, read, kept_clones, make_room)
+        return [kept_clones.results[view.name] for view in views], readings
 
     def take_output(self, path, chunks, subdirectory="", store=None):
-        keeping = RollbackClones(self.system, 1, {"pv": Directory(self.system, path)})
-        keeping.keep_output("pv", subdirectory, iter(chunks), store)
-        return keeping.results["pv"]
+        kept_clones = RollbackClones(self.system, 1, {"pv": Directory(self.system, path)})
+        kept_clones.keep_output("pv", subdirectory, iter(chunks), store)
+        return kept_clones.results["pv"]
 
     def find(self, path, result):
         question = calls.Question("shop/db", LocalVolume("pv", "", path, 0), result.name, result.fingerprint)
@@ -150,8 +150,8 @@ def test_one_pause_serves_the_clones_and_the_copies_of_a_pod(any_node, caplog):
     volumes = [node.volume(), node.volume("quiet")]
     read = {}
 
-    def copy(image):
-        read[image.volume.name] = {path.name: path.read_bytes() for path in image.path.iterdir()}
+    def copy(view):
+        read[view.volume.name] = {path.name: path.read_bytes() for path in view.path.iterdir()}
         return SNAPSHOT
 
     with local_volumes.container(node.system, node.system.path(volumes[0]), COUNTER):
@@ -342,9 +342,9 @@ def test_the_output_of_a_command_returns_to_its_directory(node, has_target):
 
 
 def test_a_command_whose_directory_is_missing_leaves_the_clone_to_the_files(node):
-    keeping = RollbackClones(node.system, 1, {"pv": Directory(node.system, node.volume())})
-    assert keeping.keep_output("pv", "missing", iter(()), lambda _: SNAPSHOT) == SNAPSHOT
-    assert keeping.wants("pv")
+    kept_clones = RollbackClones(node.system, 1, {"pv": Directory(node.system, node.volume())})
+    assert kept_clones.keep_output("pv", "missing", iter(()), lambda _: SNAPSHOT) == SNAPSHOT
+    assert kept_clones.wants("pv")
 
 
 def test_the_output_of_a_command_neither_fills_the_disk_nor_stays_in_part(node):

@@ -11,7 +11,7 @@ STARTED = transitions.confirm(transitions.start(Rollout("last", 7, 1.0, 10, 60),
 COMMITTING = replace(STARTED, state=RolloutState.COMMITTING)
 
 
-def test_consent_covers_only_the_named_objects_with_their_uids() -> None:
+def test_approvals_cover_only_the_named_objects_with_their_uids() -> None:
     pending = {**NAMED, "Secret shop/login": "another", "Helm release shop/mail": ""}
     assert approvals.allowed(COMMITTING, 101, pending) == list(NAMED)[1:]
 
@@ -33,7 +33,7 @@ def test_bindings_are_removed_as_soon_as_any_round_is_verified() -> None:
     assert not approvals.allowed(replace(first, consent={}), 101, named)
 
 
-def test_abort_restore_and_the_end_withdraw_consent_but_a_pause_does_not() -> None:
+def test_abort_restore_and_the_end_withdraw_approvals_but_a_pause_does_not() -> None:
     for state, trigger in TRANSITIONS:
         if trigger == Trigger.ABORT:
             assert not transitions.move(replace(STARTED, state=state), trigger, "").consent

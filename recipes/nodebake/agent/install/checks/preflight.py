@@ -170,7 +170,7 @@ def _check_encryption(system: System, node_files: System, *, is_new: bool) -> No
     for folder in ("/", "/var/lib"):
         source = run(["findmnt", "--noheadings", "--nofsroot", "-o", "SOURCE", "--target", str(system.path(folder))])
         devices[folder] = source.text.strip()
-    if not system.exists(paths.RECOVERY_KEY):  # with that key, disks.py encrypts the disks
+    if not system.exists(paths.RECOVERY_KEY):  # with that key, filesystems/disks.py encrypts the disks
         devices |= {disk.mount_point: disk.device for disk in data_disks.listed(node_files)}
     for folder, device in devices.items():
         layers = run(["lsblk", "--noheadings", "--inverse", "--raw", "-o", "TYPE", device])

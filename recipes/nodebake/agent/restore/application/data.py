@@ -9,7 +9,7 @@ from nodebake.protocol.backups import claims
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
-from ...backup import choice, node_program, restore, set_aside_data
+from ...backup import choice, node_launcher, restore, set_aside_data
 from ...backup.choice import Remains
 from ...backup.hold_owner import Owner
 from ...backup.namespace_restores import Progress
@@ -177,7 +177,7 @@ class _Claim:
         return facts
 
     def _find_deleted(self, facts: Remains, taken: str) -> None:
-        node_program.wait_for(lambda: {} if self._has_stale_volume() else {"is_released": True})
+        node_launcher.wait_for(lambda: {} if self._has_stale_volume() else {"is_released": True})
         found, doubts = set_aside_data.find(self._api, self._name)
         deleted = [kept for kept in found if kept.entry.is_deleted]
         own = [kept for kept in deleted if kept.entry.uid in self._uids or kept.entry.name == taken]

@@ -106,7 +106,7 @@ def max_age(system: System, claim: Claim) -> timedelta:
 
 
 def read_status(api: Api) -> TargetStatus:
-    """Return the cluster's status. An unreadable one has only a problem."""
+    """Return the backup target's status. An unreadable one has only a problem."""
     try:
         return TargetStatus.read(api)
     except UnreadableRecord as error:  # no claim is copied until the record is repaired

@@ -26,12 +26,12 @@ _COPY_NOW = "The next run begins within five minutes. To copy now: sudo nodebake
 
 
 def time_of(seconds: float) -> datetime | None:
-    """Return a time of the status, or None for 0."""
+    """Return a time from the backup target's status, or None for 0."""
     return datetime.fromtimestamp(seconds, UTC) if seconds else None
 
 
 def etcd_time(system: System, status: TargetStatus) -> datetime | None:
-    """Return the time of the newest backup of etcd at the target. An upload may be newer than the status."""
+    """Return the time of the newest backup of etcd at the target. An upload may be newer than the target's status."""
     return max(filter(None, (time_of(status.etcd_backup), uploads.newest_time(system))), default=None)
 
 

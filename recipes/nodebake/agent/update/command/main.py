@@ -18,7 +18,7 @@ from nodebake.protocol.updates.rollout import Rollout
 from nodebake.protocol.updates.target import Build, ClusterTarget
 from nodebake.protocol.updates.update_round import UpdateRound
 
-from ...backup import node
+from ...backup import node_client
 from ...content.client import Client
 from ...controller import inventory_configmap
 from ...etcd.member import removal
@@ -233,7 +233,7 @@ def _propose(
     with (
         offered(system, config_map, rollout, may_halt=target.is_rollback and not options.dry_run) as offer,
         masters.connect(system) as api,
-        node.connections(api, is_restore=target.is_rollback),
+        node_client.connections(api, is_restore=target.is_rollback),
     ):
         reports = wait_until_prepared(config_map, content, offer)
         preflight.check_machines(rounds[0], reports, offer, action)

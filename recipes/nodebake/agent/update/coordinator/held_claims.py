@@ -9,7 +9,7 @@ import time
 
 from nodebake.protocol.updates.rollout import Rollout
 
-from ...backup import downtime, node
+from ...backup import downtime, node_client
 from ...backup.hold_owner import Owner
 from ...host.log import abbreviate, printable
 from ...host.system import System
@@ -42,6 +42,6 @@ def release(system: System, rollout: Rollout) -> str:
         if waiting and not rollout.skips_objects:
             return f"waiting until the withdrawn update's pods have ended: {printable(abbreviate(waiting), 400)}"
         if names := sorted(held(api).intersection(rollout.held_claims)):
-            with node.connections(api, is_restore=True):
+            with node_client.connections(api, is_restore=True):
                 downtime.end(api, names)
     return ""

@@ -18,9 +18,9 @@ from nodebake.protocol.types import Json
 from ..kube.client import Api
 from ..volumes.calls import Call
 from ..volumes.messages import RESPONSE
-from . import node_of_0_5, node_program
-from .channel import Channel, UnknownProgram
-from .node_program import Launcher
+from . import node_launcher, node_of_0_5
+from .call_channel import Channel, UnknownProgram
+from .node_launcher import Launcher
 
 _MAX_IDLE = 16  # each connection has a pod and a process of kubectl, and a run may call thousands of nodes
 
@@ -56,7 +56,7 @@ class _Connection:
         with self._lock:
             if self._running is None or not self._running[1].is_open:
                 self._end(api)
-                launcher = node_program.prepare(
+                launcher = node_launcher.prepare(
                     api, self._node_name, ["serve-volumes"], stop, is_restore=self._is_restore
                 )
                 self._running = launcher, Channel(launcher.command, self._node_name)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from nodebake.agent.volume_service.tar_check import Archive, IncompleteArchive
+from nodebake.agent.volume_service.backup_command_output import Archive, IncompleteArchive
 
 
 def packed(*sizes: int, style: Any = tarfile.GNU_FORMAT) -> bytes:
