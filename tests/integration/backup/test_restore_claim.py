@@ -466,7 +466,7 @@ def test_a_damaged_repository_changes_nothing(site: Site, is_of_0_4: bool) -> No
 def settle(site: Site, copy: Copy) -> site_claims.Outcome:
     """Do what `restore site` does for a claim if the target has only this copy."""
     [claim] = [claim for claim in bound_claims.read(site.stand.admin, True) if claim.name == copy.name]
-    found = catalog.Catalog(copies=[copy])
+    found = catalog.Catalog(copies=[copy], target=site.copies().target)
     return site_claims.SiteClaims(site.stand.admin, found, (), True, site_claims.COMMAND).settle(claim)
 
 

@@ -51,7 +51,7 @@ sys.excepthook = lambda kind, error, traceback: print(kind.__name__, error)
 # No followers run here. The command's own checks, its questions and its writes to etcd are real.
 UPDATE = """
 names = "preflight removal_plan plan progress stored_bundles node_files readiness wait_until_prepared backups"
-for name in [*names.split(), "volume_plan"]:
+for name in [*names.split(), "volume_plan", "masters"]:
     replacement = MagicMock()
     for module in (command, review, commit):
         setattr(module, name, replacement)
