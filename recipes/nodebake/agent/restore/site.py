@@ -98,11 +98,10 @@ def restore(system: System, options: Options) -> None:
             if installed.generation.number < index.generation:  # the site's own agent has other keys and programs
                 os.execv(paths.NODEBAKE, [paths.NODEBAKE, "restore", "site", *_without(options.omitted)])  # noqa: S606
             control_planes.restore_etcd(system, index, progress, options.absent)
-            with masters.connect(system, "nodebake:restore") as api, node_client.connections(api, is_restore=True):
-                with _opened_catalog(system) as found:
-                    claims = _restore_applications(system, found, progress, options)
-                if restored := [claim.name for claim in claims if claim.fate == Fate.RESTORED]:
-                    after_restore(system, restored)
+            with _opened_catalog(system) as found:
+                claims = _restore_applications(system, found, progress, options)
+            if restored := [claim.name for claim in claims if claim.fate == Fate.RESTORED]:
+                after_restore(system, restored)
             system.path(paths.SITE_RESTORE).unlink()
             left_out = [claim.name for claim in claims if claim.fate == Fate.LEFT_OUT]
             _confirm_target(system, options, left_out)
@@ -178,7 +177,7 @@ def _restore_applications(
     if not _report("restore the added images", partial(_restore_images, *newest)):
         failed.append("the added images")
     wait(partial(_end_restored_rollout, system))
-    with masters.connect(system, "nodebake:restore") as api:
+    with masters.connect(system, "nodebake:restore") as api, node_client.connections(api, is_restore=True):
         target = generations.record(system).target
         if target and target.is_restored:  # a working site keeps the Nodes of the workers that are off
             nodes.bring_back(system, api, list(filter(None, progress.abandoned.values())), options.absent)
