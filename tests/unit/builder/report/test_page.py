@@ -162,7 +162,7 @@ def test_warnings_are_text_without_paths_of_the_build_host(tmp_path: Path) -> No
     )
     build = write(tmp_path, f"{ZONES}extraObjects: [web.yaml]\n")
     build.host.progress.warn(BakeWarning(Kind.ADVISORIES, "<script>alert(1)</script>"))
-    build.host.progress.warning_log.acknowledged_names = ["no-service-address"]
+    build.host.progress.warning_log.acknowledged_names = ["unserved-object"]
     build.host.progress.warn(*effect.warnings(build.cluster))
     prepare_build(replace(build, now=build.secrets.install_by))
     Report(build).run(None)
