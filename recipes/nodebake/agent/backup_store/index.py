@@ -18,6 +18,7 @@ import uuid
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
+from enum import StrEnum
 from pathlib import Path
 
 from nodebake.protocol.errors import AgentError
@@ -57,6 +58,15 @@ class Entry:
     continues: str = ""
 
 
+class Instant(StrEnum):
+    """The relation in time between the copies of one moment."""
+
+    ONE = "one"  # there was an instant at which all its volumes were as their copies are
+    COMMANDS = "commands"  # that holds for the files, but backup commands have made the other copies earlier
+    SEVERAL = "several"  # the instant could not be had, or a claim's copy has failed
+    UNKNOWN = "unknown"  # version 0.5.0 has written the moment, or has rewritten the index after a rollback
+
+
 @dataclass(frozen=True)
 class Moment:
     """The objects and the claims of one namespace, as one run has saved them.
@@ -70,6 +80,7 @@ class Moment:
         objects: The result of objects.save(), or "".
         entries: The copies.
         is_whole: The objects are saved, and each claim that the backup covers has a consistent copy.
+        instant: Says whether its copies fit each other.
     """
 
     run: int
@@ -80,6 +91,7 @@ class Moment:
     objects: str = ""
     entries: list[Entry] = field(default_factory=list)
     is_whole: bool = False
+    instant: Instant = Instant.UNKNOWN
 
 
 @dataclass(frozen=True)
