@@ -111,6 +111,19 @@ def controller_of(item: Json) -> Json:
     return next((owner for owner in owners if owner.get("controller")), {})
 
 
+def custom_owner(item: Json) -> Json:
+    """Return the reference to the custom resource that owns an object, or {}. Tenants can write any reference.
+
+    A custom resource that owns pods or claims is a workload. Some operators do not mark it as the controller.
+    """
+    controller = controller_of(item)
+    for owner in [controller] if controller else item.get("metadata", {}).get("ownerReferences") or ():
+        group = owner.get("apiVersion", "").rpartition("/")[0]
+        if "." in group:  # the group of a definition must have a dot
+            return dict(owner)
+    return {}
+
+
 def seconds(timestamp: str | None) -> float:
     """Return an RFC 3339 timestamp in seconds since 1970, or 0 if it is missing."""
     return datetime.fromisoformat(timestamp).timestamp() if timestamp else 0
