@@ -199,7 +199,7 @@ A tenant interferes with removals:
   - integration/applications/test_object_record.py::test_a_tenants_owner_references_block_nothing_and_keep_no_permission
   - integration/applications/test_chart_installer.py::test_an_upgrade_deletes_nothing_that_holds_data
   - unit/agent/update/command/claims/test_volume_plan.py::test_a_revocation_does_not_wait_for_a_copy
-  - unit/agent/update/command/claims/test_volume_plan.py::test_a_key_rotation_needs_more_than_yes_only_if_it_skips_a_copy
+  - unit/agent/update/command/claims/test_volume_plan.py::test_a_key_rotation_ends_before_the_copy
 
 A user attacks the controller:
   - integration/security/test_own_objects.py::test_no_request_of_another_user_changes_a_config_map_of_nodebake

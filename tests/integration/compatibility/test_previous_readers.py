@@ -7,6 +7,7 @@ of an enum, for example. Put the new fact into a record of its own.
 import json
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from nodebake.builder.model.machine import DataDisk, MachineSettings
 from nodebake.builder.util.errors import Location
 from nodebake.protocol.typed_json import Reader
 from nodebake.protocol.updates.generation import Generation, Lineage
+from nodebake.protocol.updates.rollout import Rollout, Unsaved
 from tests.conftest import ROOT
 from tests.support import samples
 from tests.support.builder import artifacts
@@ -27,6 +29,8 @@ from tests.support.compatibility.record_readers import plain, read_all
 from tests.support.compatibility.record_values import all_readers
 from tests.support.compatibility.record_writers import Writer
 from tests.support.machines.layout import IMAGES
+from tests.support.updates.coordinator import STARTED
+from tests.support.updates.generations import target_after
 
 SEEDS = range(12)  # more than the largest enum has members
 # After the next release, use that release's own record_readers.py.
@@ -95,6 +99,26 @@ def test_the_previous_release_reads_the_same(machines: dict[Path, dict[str, Any]
         current = plain(read_all(root))
         for name, record in previous.items():
             assert record == known_part(current[name], record), name
+
+
+@pytest.mark.slow
+def test_the_previous_release_neither_skips_nor_forgets_unsaved_data(tmp_path: Path) -> None:
+    PREVIOUS.extract(tmp_path / "release")
+    script = (
+        "import json, sys; from nodebake.protocol.rollout import Rollout;"
+        "rollout = Rollout.parse(json.load(sys.stdin));"
+        "print(json.dumps([rollout.deploys(rollout.target), rollout.document()]))"
+    )
+    for unsaved in (None, Unsaved("control-1", False, ["blog", "shop"])):
+        rollout = replace(STARTED, target=target_after("2?")).with_unsaved(unsaved)
+        output = subprocess.check_output(
+            [sys.executable, "-P", "-c", script],
+            input=json.dumps(rollout.document()).encode(),
+            env={"PYTHONPATH": f"{tmp_path}/release/recipes"},
+        )
+        deploys, rewritten = json.loads(output)
+        assert "has_unsaved_data" not in rewritten, "this version has run"
+        assert (deploys, Rollout.parse(rewritten).unsaved) == (unsaved is None, unsaved)
 
 
 def test_no_record_is_left_out(machines: dict[Path, dict[str, Any]], monkeypatch: pytest.MonkeyPatch) -> None:

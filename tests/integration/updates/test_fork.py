@@ -56,7 +56,7 @@ for name in [*names.split(), "volume_plan", "masters"]:
     for module in (command, review, commit):
         setattr(module, name, replacement)
 command.removal_plan.create.return_value = MagicMock(returning=[], announced=dict(), revision=0)
-review.volume_plan.VolumePlan.return_value = MagicMock(describe=list, risks=list)
+review.volume_plan.VolumePlan.return_value = MagicMock(describe=list, risks=list, unsaved=None)
 command.progress.follow = lambda system, rollout: print("started the", rollout.title)
 command.start(System(), Path({file!r}), None, command.Options({dry_run}, True, 10, 60, 0))
 """

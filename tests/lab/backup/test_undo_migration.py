@@ -96,7 +96,7 @@ def drop_the_column(site: Site) -> None:
     with bank.under_load(lab):
         site.transactions = bank.transactions(lab)
         output = on_workstation(lab, f"kubectl nodebake update {last_bundle(lab.build)} --yes --timeout=180 </dev/null")
-    assert f"{bank.CLAIM}: clone before-" in output, output
+    assert "cloned first on its node" in output and "not saved" not in output, output
     assert not site.has_column()
 
 

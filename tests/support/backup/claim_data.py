@@ -80,7 +80,7 @@ class ClaimData:
     def _take(
         self, _: object, names: Collection[str], way_back: int | None, before: int, *, attempted: Collection[str]
     ) -> Iterator[Outcome]:
-        assert not self._site.cluster.rollout.is_started, "a hook could run during the copy"
+        assert not self._site.cluster.rollout.deploys(self._site.target), "a hook could run during the copy"
         for name in names:
             self.saved.append((name, before))
             number = len(self.saved)

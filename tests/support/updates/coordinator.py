@@ -48,6 +48,8 @@ class Cluster:
         self.commit.configure_mock(NOT_TRIED="not tried", revoke=Mock(side_effect=lambda *_: iter(())))
         self.commit.helm_progress.return_value = HelmProgress()
         self.commit.running_hook.return_value = ""
+        self.commit.refused_credentials.return_value = ""
+        self.commit.finish_keys.side_effect = lambda *_: iter(())
         self.content = Mock(poll=lambda *_, **__: {name: asdict(report) for name, report in self.reports.items()})
 
     def call(self, method: str, path: str, body: Any = None, **options: object) -> Any:

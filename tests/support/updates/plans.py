@@ -1,11 +1,13 @@
 """Run the operator's commands and the coordinator on one control plane, with etcd and the content store in memory."""
 
 import hashlib
+import io
 import json
 from collections.abc import Callable
+from contextlib import redirect_stdout
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 from unittest.mock import MagicMock, Mock
 
 import pytest
@@ -16,6 +18,7 @@ from nodebake.agent.content.index import Entry
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.update.command import control
 from nodebake.agent.update.command import main as command
+from nodebake.agent.update.command.claims import save_data
 from nodebake.builder.formats.archive import Blob
 from nodebake.protocol import paths
 from nodebake.protocol.types import Json
@@ -102,6 +105,14 @@ class Site:
         """Like update(), for a command without a bundle."""
         assert function(self.cluster.system, self.cluster.content, replace(OPTIONS, **options))
 
+    def reach_applications(self, head: Head) -> None:
+        """Update until objects may change, and pause there."""
+        self.cluster.reports = dict.fromkeys(MACHINES, MachineReport(phase=Phase.DONE))
+        self.update(head)
+        reconcile(self.cluster, 2)
+        assert self.cluster.rollout.deploys(self.target)
+        control.pause(self.cluster.system)
+
     def finish(self, *updates: Head) -> None:
         """Finish these updates, or else the running rollout."""
         self.cluster.reports = dict.fromkeys(MACHINES, MachineReport(phase=Phase.DONE))
@@ -135,7 +146,11 @@ class Site:
             "update.command.objects.removal_plan.create": Mock(return_value=self.objects),
             "update.command.stored_bundles.verify_manifest": lambda system, blob: update_round.parse(blob),
             "update.command.claims.volume_plan.masters": MagicMock(),
-            "update.command.claims.volume_plan.bound_claims.read": lambda api, has_target: self.claims,
+            "update.command.claims.save_data.bound_claims.read": lambda api, has_target: self.claims,
+            "update.command.claims.save_data.masters": MagicMock(),
+            "update.command.claims.save_data.Checkpoint": self._checkpoint,
+            "update.command.claims.save_data.stored_approvals": Mock(rollout=lambda api: self.cluster.rollout),
+            "update.coordinator.data_saver.subprocess": Mock(Popen=self._save_data),
             "update.command.claims.volume_plan.Checkpoint": self._checkpoint,
             "update.coordinator.main.verify_manifest": lambda system, blob: update_round.parse(blob),
             "update.progress.follow": lambda system, rollout: rollout.is_running,
@@ -145,6 +160,12 @@ class Site:
         for name, replacement in replacements.items():
             self._patch.setattr(f"nodebake.agent.{name}", replacement)
         self._patch.setattr("os.fsync", Mock())
+
+    def _save_data(self, command: list[str], stdout: IO[bytes], **_: object) -> Mock:
+        with redirect_stdout(io.StringIO()) as output:
+            exit_code = save_data.run(self.cluster.system, command[-1])
+        stdout.write(output.getvalue().encode())
+        return Mock(poll=lambda: exit_code)
 
     def _checkpoint(self, _: object, build: Build) -> Mock:
         records = self.records.setdefault(build.number, {})

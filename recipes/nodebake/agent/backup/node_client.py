@@ -145,6 +145,7 @@ def call[T](
     Raises:
         AgentError: The node is not Ready, does not answer, or reports an error.
     """
+    node_launcher.require_trusted(node_name)  # also if the connection is older than the denial
     with connections(api, is_restore=True), _POOL.lent(api, node_name) as connection:
         answer = connection.call(api, request, check, stop)
     [kind] = get_args(get_original_bases(type(request))[0])

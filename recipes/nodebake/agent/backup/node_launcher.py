@@ -17,8 +17,10 @@ from nodebake import kubectl_plugin
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
+from nodebake.protocol.updates import facts
 from nodebake.protocol.updates.rollout import PROBE
 
+from ..host import generations
 from ..host.identity import identity
 from ..host.system import System
 from ..kube.as_node import is_ready
@@ -90,8 +92,16 @@ def this_machine() -> System:
     return System()
 
 
+def require_trusted(name: str) -> None:
+    """Raise AgentError for a machine that the cluster's generation denies or has removed. Its Node may look Ready."""
+    newest = generations.record(this_machine()).newest
+    if newest and (facts.is_denied(newest.facts, name) or name in facts.removed_kubelets(newest.facts)):
+        raise AgentError(f"the volume's node {name} is denied, or was removed from the cluster file")
+
+
 def require_ready(api: Api, name: str) -> Json:
-    """Return a Node, or raise AgentError unless it is Ready."""
+    """Return a Node, or raise AgentError unless it is Ready and trusted."""
+    require_trusted(name)
     node = get_object(api, f"{NODES}/{name}")
     if not is_ready(node):
         raise AgentError(f"the volume's node {name} is not Ready", "See: kubectl nodebake status --cluster")

@@ -25,6 +25,8 @@ _REPORTS_PER_S = 100
 _RESTART_S = 900  # from a request to restart until the kernel runs. The firmware of a server may need ten minutes
 _OBJECTS_FIRST_S = 120  # a hook may be unable to run until the machines have gone back
 _TRANSFER_S = 3600  # additional time for work that shows no progress, such as the import of an image
+_SAVING_S = 86400  # the copy of one claim shows no progress
+_UNSAVED = "unsaved data"  # a key of Rollout.consent, because 0.5.0 would drop a new field when it writes the rollout
 
 
 class RolloutState(StrEnum):
@@ -157,6 +159,20 @@ class Pace(NamedTuple):
     minutes_left: int = 0
 
 
+class Unsaved(NamedTuple):
+    """The data that an update has to save before objects and Helm releases may change.
+
+    Attributes:
+        node: The control plane that has shown the plan. Only that one may have the backup disk.
+        is_first: Whether the machines wait too, because their turns bring new content under an application's tag.
+        namespaces: The namespaces whose claims are saved.
+    """
+
+    node: str
+    is_first: bool
+    namespaces: Sequence[str]
+
+
 @dataclass(frozen=True)
 class Rollout:
     """The state of an update of the whole cluster. The coordinator writes it, and all machines follow it.
@@ -174,7 +190,7 @@ class Rollout:
         keys_finished: Keys.number of the last round that has finished.
         provisional_generation: `generation` from the start of an update until it has finished once, otherwise 0.
         finalized_generation: The last generation in which a control plane was told to end its emulation, or 0.
-        consent: Title -> UID of the removals that the confirmed plan has named. See approvals.py.
+        consent: Title -> UID of the removals that the confirmed plan has named. See approvals.py, and `unsaved`.
         consent_revision: etcd's revision when that plan was made.
         attempt: Increases with `resume`, after which machines that failed try again.
         assignments: Machine name -> step, for the current batch.
@@ -185,7 +201,8 @@ class Rollout:
         blocked_drains: The machines whose drain has passed its deadline.
         has_blocked_objects: Whether refused objects or unfinished Helm releases have paused the rollout.
         has_unready_workloads: Whether the wait for the target's workloads has passed its deadline.
-        is_forced: Whether the operator has allowed deleting these machines' pods, or skipping these two waits.
+        has_unsaved_data: Whether the rollout has paused because it could not save the data of claims.
+        is_forced: Whether the operator has allowed deleting these machines' pods, or overriding these three problems.
         most_completed: Kind of wait -> the most machines, releases, pods or parts of work that were complete in this
             state. Only a higher number is progress, so that nothing extends a deadline by flapping.
         waiting_for: The kind of the current wait.
@@ -234,6 +251,7 @@ class Rollout:
     blocked_drains: Sequence[str] = ()
     has_blocked_objects: bool = False
     has_unready_workloads: bool = False
+    has_unsaved_data: bool = False
     is_forced: bool = False
     most_completed: Mapping[str, int] = field(default_factory=dict)
     waiting_for: WaitingFor = WaitingFor.NOTHING
@@ -341,6 +359,32 @@ class Rollout:
         return self.is_forced and self.has_blocked_objects
 
     @property
+    def unsaved(self) -> Unsaved | None:
+        """The data that is not saved yet."""
+        if _UNSAVED not in self.consent:
+            return None
+        node, order, *namespaces = self.consent[_UNSAVED].split()
+        return Unsaved(node, order == "first", namespaces)
+
+    def with_unsaved(self, unsaved: Unsaved | None) -> Rollout:
+        """Return the rollout with another value of `unsaved`."""
+        consent = {title: uid for title, uid in self.consent.items() if title != _UNSAVED}
+        images = {name: digests for name, digests in self.images.items() if name != _UNSAVED}
+        if unsaved:
+            images[_UNSAVED] = ()  # only this holds back a controller of 0.5.0 that finds the new files in its turn
+            consent[_UNSAVED] = " ".join([unsaved.node, "first" if unsaved.is_first else "last", *unsaved.namespaces])
+        return replace(self, consent=consent, images=images)
+
+    @property
+    def saves_data(self) -> bool:
+        """True if no machine's turn has to come before the `unsaved` data."""
+        if (unsaved := self.unsaved) is None or self.assignments:
+            return False
+        if self.state == RolloutState.UPDATING:
+            return unsaved.is_first
+        return self.state == RolloutState.VERIFYING and self.round >= len(self.rounds)
+
+    @property
     def held_namespaces(self) -> set[str]:
         """The namespaces of `held_claims`."""
         return {name.partition("/")[0] for name in self.held_claims}
@@ -348,6 +392,8 @@ class Rollout:
     @property
     def deadline(self) -> int:
         """The value of `waited` after which the current wait ends."""
+        if self.waiting_for == WaitingFor.PREPARATION and self.saves_data:
+            return self.timeout + _SAVING_S
         if self.waiting_for in (WaitingFor.CONFIRMATION, WaitingFor.PREPARATION, WaitingFor.COMMIT):
             return self.timeout + _TRANSFER_S
         if self.waiting_for == WaitingFor.ACTIVATION:  # the machine may need the timeout for each of its own steps
@@ -367,7 +413,9 @@ class Rollout:
         is_working = self.is_started and self.state in WORKING_STATES and bool(self.provisional_generation)
         has_first_turns = (self.state, self.round) == (RolloutState.UPDATING, 1) and not self.restores_objects
         awaits_images = bool(self.images) and has_first_turns
-        return is_same and is_working and not (awaits_images or target.is_restored or target.keeps_objects)
+        return (
+            is_same and is_working and not (awaits_images or self.unsaved or target.is_restored or target.keeps_objects)
+        )
 
     def assigned(self, assignment: Assignment) -> list[str]:
         """Return the machines that have this assignment."""

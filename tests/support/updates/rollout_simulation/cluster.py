@@ -69,12 +69,14 @@ class Expectations:
         unstable: The finished builds whose workloads were crashing when a plan left them, and that a rollback can skip.
         is_restored: Whether etcd was restored since the last plan.
         may_force: The machines whose disruption budgets the operator has overridden.
+        needs_clones: Whether the last plan has claims to save, and has not saved them yet.
     """
 
     plans: list[Edition]
     proven: list[Edition]
     unstable: list[Edition] = field(default_factory=list)
     is_restored: bool = False
+    needs_clones: bool = False
     may_force: set[str] = field(default_factory=set)
 
     @property

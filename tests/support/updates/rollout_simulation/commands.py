@@ -12,7 +12,7 @@ from nodebake.protocol import versions
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.updates import ancestry
 from nodebake.protocol.updates.ancestry import Head
-from nodebake.protocol.updates.rollout import Phase, Rollout, RolloutState
+from nodebake.protocol.updates.rollout import Phase, Rollout, RolloutState, Unsaved
 from nodebake.protocol.updates.target import Build, ClusterTarget
 
 from . import follower, invariants
@@ -59,7 +59,11 @@ class Plan:
         if stored.absent:
             cluster.note("without", stored.absent)
         first = cluster.media.editions.get(stored.manifest)
-        cluster.change(stored, transitions.start(stored, first.manifest.keys.number if first else stored.keys_begun))
+        started = transitions.start(stored, first.manifest.keys.number if first else stored.keys_begun)
+        cluster.expected.needs_clones = bool(target and not target.is_rollback and target.sequence % 3)
+        if cluster.expected.needs_clones:  # some updates change no namespace with claims
+            started = started.with_unsaved(Unsaved("", False, ["shop"]))
+        cluster.change(stored, started)
 
     def withdraw(self) -> None:
         etcd = self.cluster.etcd

@@ -38,7 +38,7 @@ def deploy(cluster: Cluster) -> None:
     """Run each controller once. A rollback needs no files, because etcd has undo records."""
     etcd = cluster.etcd
     rollout = etcd.rollout
-    order = rollout and (rollout.started, rollout.state)
+    order = rollout and (rollout.started, rollout.state, bool(rollout.unsaved))
     for plane in () if cluster.are_objects_refused else cluster.serving:
         local = plane.disk.credentials.inventory
         if not cluster.is_news(f"controller on {plane.name}", order, plane.disk.target, local, cluster.etcd_id):
@@ -61,6 +61,8 @@ def _observe(cluster: Cluster, rollout: Rollout) -> scheduler.Observation:
         _commit(cluster, rollout)
     draining = rollout.assigned(Assignment.DRAIN)
     reports = cluster.reports(rollout)
+    is_crashing = cluster.crashing.get(cluster.etcd.objects) and not rollout.unsaved
+    pending = _pending(cluster, rollout, reports)
     return scheduler.Observation(
         roles=cluster.roles,
         reports=reports,
@@ -69,11 +71,23 @@ def _observe(cluster: Cluster, rollout: Rollout) -> scheduler.Observation:
         released=released,
         new_workloads=dict.fromkeys(draining, 1),
         recovered=rollout.workloads.keys() - cluster.evicted.keys(),
-        pending=_pending(cluster, rollout, reports),
-        readiness=scheduler.Readiness(["a crash loop"] if cluster.crashing.get(cluster.etcd.objects) else []),
+        pending=pending,
+        saving=_save(cluster, rollout) if rollout.saves_data and not pending else None,
+        readiness=scheduler.Readiness(["a crash loop"] if is_crashing else []),
         elapsed=cluster.now - cluster.written_at,
         now=cluster.now,
     )
+
+
+def _save(cluster: Cluster, rollout: Rollout) -> scheduler.Saving:
+    """Take the clones, which fail while pods are stuck."""
+    invariants.check_saving(cluster, rollout)
+    _commit(cluster, rollout)
+    if cluster.are_pods_stuck and not (rollout.is_forced and rollout.has_unsaved_data):
+        cluster.note("failed clone")
+        return scheduler.Saving(1, "no clone")
+    cluster.expected.needs_clones = False
+    return scheduler.Saving(0)
 
 
 def _commit(cluster: Cluster, rollout: Rollout) -> None:
@@ -86,7 +100,7 @@ def _pending(cluster: Cluster, rollout: Rollout, reports: Mapping[str, MachineRe
     is_verifying = rollout.state == RolloutState.VERIFYING and rollout.provisional_generation
     if rollout.target is None or not (is_verifying or rollout.restores_objects):
         return ""
-    if not (rollout.target.keeps_objects or cluster.etcd.record.has_deployed(rollout.target)):
+    if not (rollout.target.keeps_objects or rollout.unsaved or cluster.etcd.record.has_deployed(rollout.target)):
         return "an object is not applied"
     edition = cluster.media.editions.get(rollout.manifest)
     if is_verifying and edition and edition.manifest.keys.step != RotationStep.RETIRE:

@@ -28,6 +28,13 @@ def check_way_back(cluster: Cluster, target: ClusterTarget) -> None:
 def check_deployment(cluster: Cluster, build: Edition) -> None:
     expected = cluster.expected
     assert build is expected.wanted and not expected.is_restored, "objects are deployed without a confirmed plan"
+    assert not expected.needs_clones, "objects are deployed before the claims are saved"
+
+
+def check_saving(cluster: Cluster, rollout: Rollout) -> None:
+    for server in _undisturbed_servers(cluster, rollout) if rollout.has_bundle else ():
+        files = cluster.media.files(cluster.expected.wanted, server.name)
+        assert server.disk.credentials.number >= files.number, "a revocation or a key rotation waits for a clone"
 
 
 def check_turn(cluster: Cluster, machine: Machine, step: Step) -> None:
@@ -120,7 +127,8 @@ def check_coordinator(cluster: Cluster, before: Rollout, after: Rollout, reports
         for server in _undisturbed_servers(cluster, after):
             files = cluster.media.files(edition, server.name)
             assert server.disk.credentials.number >= files.number, "a server is left behind"
-    if is_committing and after.provisional_generation:
+    is_early_round = after.unsaved and after.round < len(after.rounds)  # it commits only keys
+    if is_committing and after.provisional_generation and not is_early_round:
         assert cluster.etcd.objects is cluster.expected.wanted, "the rollout commits without its objects"
     if after.state == RolloutState.FINISHED and before.state != after.state:
         if after.is_reboot:

@@ -33,6 +33,7 @@ SITUATIONS = {
     "concurrent plans",
     "declined plan",
     "failed activation",
+    "failed clone",
     "interrupted rollback",
     "irreversible step",
     "needs its ISO",
@@ -142,6 +143,8 @@ FAULTS = {
     "deadlines": Fault(scheduler, "advance", observing(elapsed=0), "does not end"),
     "workloads": Fault(scheduler, "advance", without_waiting_for_workloads, "before the evicted workloads are back"),
     "zones": Fault(scheduler, "advance", observing(zones={}), "several zones"),
+    "unsaved data": Fault(Rollout, "unsaved", None, "before the claims are saved"),
+    "clones first": Fault(Rollout, "saves_data", property(lambda self: bool(self.unsaved)), "waits for a clone"),
     "restored rollout": Fault(transitions, "reject_if_outdated", lambda stored, _: stored, "restored rollout goes on"),
     "replay": Fault(
         assessment, "next_action", lambda *order: NEXT_ACTION(order[0], order[1], order[2], 0), "old order"

@@ -62,6 +62,16 @@ def test_neither_failed_copies_nor_returning_secrets_stop_a_rehearsal(word: str,
     assert stage.start.call_args.kwargs == {"answer": answer}
 
 
+def test_a_rehearsal_goes_on_without_the_data_of_claims() -> None:
+    rollouts = [None, replace(WAITING, has_unsaved_data=True), replace(WAITING, state=RolloutState.FINISHED)]
+    stage = Mock(**{"snapshot.side_effect": [Mock(rollout=item) for item in rollouts], "run_jobs.return_value": {}})
+    state = SiteState(samples.ha(), ())
+    stage.watch.return_value = Snapshot(state, [], NOW)
+    rows = steps.Steps(stage, [], [], 600).roll_out(state, ["update-2.tar"])
+    stage.start.assert_called_with(["nodebake", "update", "resume", "--force"])
+    assert rows["nodebake update"].status is Status.READY
+
+
 def test_the_probes_are_awaited_from_the_end_of_the_rollout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("time.time", lambda: 1234)
     finished = replace(WAITING, state=RolloutState.FINISHED)

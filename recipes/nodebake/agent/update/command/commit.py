@@ -34,16 +34,13 @@ def carry_out(
     offer: Rollout,
     review: Review,
 ) -> Rollout:
-    """Save what a rollback needs, move the target, and return the rollout that has started."""
+    """Save the cluster's state for a rollback, move the target, and return the rollout that has started."""
     target = proposal.target
     objects = review.objects
     data = review.data
     require_offer(config_map.read(), offer)
     if review.volumes:
-        with kept_open(config_map, offer):
-            review.volumes.copy()
-        require_offer(config_map.read(), offer)
-        review.volumes.conclude()
+        review.volumes.forget_earlier_attempts()
     if not (data and data.held):  # pods that wait for held claims must not count as already down
         readiness.record_baseline(system, control.current_target(system, config_map), target)
     print(f"etcd is backed up in {backups.create(identity.environment(system), is_before_update=True)}")
@@ -68,7 +65,8 @@ def carry_out(
         if data:
             confirmed = replace(confirmed, advice="" if options.with_data else data.advice, held_claims=data.held)
         begun = transitions.start(confirmed, keys_begun, removes_helm=image_plan.removes_helm(system))
-        return transitions.confirm(begun, objects.announced, objects.revision)
+        unsaved = review.volumes.unsaved if review.volumes else None
+        return transitions.confirm(begun, objects.announced, objects.revision).with_unsaved(unsaved)
 
     started = control.modify(config_map, begin)  # this write moves the target
     with suppress(EtcdError):  # for control planes without an API server. The others repeat this write

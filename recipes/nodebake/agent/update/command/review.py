@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from nodebake.protocol.updates.facts import removed_kubelets
+from nodebake.protocol.updates.facts import removed_kubelets, revokes
 from nodebake.protocol.updates.rollout import MachineReport, Rollout
+from nodebake.protocol.updates.target import ClusterTarget
 
 from ...content.client import Client
 from ...host import generations
@@ -68,8 +69,10 @@ class Review:
             self.data = DataRollback(system, current, target, scope)
             self.lines += self.data.describe(with_data=options.with_data)
         else:
-            is_urgent = _is_urgent(proposal, offer)
-            self.volumes = volume_plan.VolumePlan(system, current, target, namespaces, is_urgent=is_urgent)
+            is_revoking = _revokes(proposal, offer, current, partial(node_files.facts, system, content))
+            self.volumes = volume_plan.VolumePlan(
+                system, current, target, namespaces, retagged=self.images.namespaces, revokes=is_revoking
+            )
             self.lines += self.volumes.describe()
 
         self.lines += node_plan.describe(system, rounds[0].roles, reports, _removed_kubelets(system, proposal))
@@ -96,7 +99,13 @@ def _removed_kubelets(system: System, proposal: Proposal) -> set[str]:
     return removed_kubelets(newest.facts) if newest else set()
 
 
-def _is_urgent(proposal: Proposal, offer: Rollout) -> bool:
-    rotates_keys = offer.has_bundle and list(proposal.rounds.values())[-1].keys.number > offer.keys_finished
-    revokes = proposal.fast_forward is not None and proposal.fast_forward.revokes
-    return rotates_keys or revokes
+def _revokes(proposal: Proposal, offer: Rollout, current: ClusterTarget, facts_of: way_back.FactsOf) -> bool:
+    """Return whether the machines' turns take access away, also if they complete an earlier plan."""
+    if offer.has_bundle and list(proposal.rounds.values())[-1].keys.number > offer.keys_finished:
+        return True
+    if proposal.fast_forward and proposal.fast_forward.revokes:
+        return True
+    if current.is_finished or current.last_finished is None:
+        return False
+    before, after = facts_of(current.last_finished), facts_of(current.confirmed)
+    return bool(before and after and revokes(before, after))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 
+from nodebake.protocol import paths
 from nodebake.protocol.updates import approvals
 from nodebake.protocol.updates.rollout import Rollout
 from nodebake.protocol.updates.target import ClusterTarget
@@ -13,7 +14,9 @@ from nodebake.protocol.updates.update_round import UpdateRound
 from ...controller import inventory_configmap, stored_approvals
 from ...controller.apply.apply_report import describe_refusal
 from ...controller.charts import hooks, managed_releases, releases
+from ...controller.inventory import read_artifact
 from ...controller.inventory_configmap import InventoryRecord
+from ...controller.objects import credential_objects
 from ...etcd.member import removal
 from ...host.log import abbreviate, printable
 from ...host.system import System
@@ -42,7 +45,7 @@ def unapplied_objects(api: Api, rollout: Rollout, manifest: UpdateRound) -> str:
     needs_credentials = not rollout.is_rollback or (rollout.rotates_keys and not rollout.restores_objects)
     if needs_credentials and (record.generation, record.applied) < (manifest.generation.number, True):
         return NOT_TRIED
-    if target is None or target.keeps_objects:
+    if target is None or target.keeps_objects or rollout.unsaved:
         return ""
     if not record.has_deployed(target):
         return NOT_TRIED
@@ -54,6 +57,15 @@ def unapplied_objects(api: Api, rollout: Rollout, manifest: UpdateRound) -> str:
     if len(reasons) > 1:
         return f"{reasons[0]} (and {len(reasons) - 1} more)"
     return reasons[0] if reasons else ""
+
+
+def refused_credentials(system: System, api: Api) -> str:
+    """Return why an object with credentials is not applied, or "". Raise like unapplied_objects()."""
+    record = inventory_configmap.get(api)
+    if record is None or not record.refused:
+        return ""
+    titles = credential_objects.maintained(read_artifact(system.path(paths.INVENTORY).parent))
+    return next((describe_refusal(title, reason) for title, reason in record.refused.items() if title in titles), "")
 
 
 def helm_progress(api: Api, rollout: Rollout) -> HelmProgress:

@@ -35,6 +35,7 @@ from ...host.log import printable
 from ...host.system import System
 from ...kube import events
 from . import commit, drain, held_claims, key_rotation, scheduler, transitions
+from .data_saver import DataSaver
 from .evicted_pods import EvictedPods
 from .lease import TAKEOVER_S, Lease, LeaseLost
 from .readiness import WorkloadCheck
@@ -109,6 +110,7 @@ class Coordinator:
         self._work: dict[str, Iterator[str]] = {}
         self._completed: dict[str, int] = {}  # the number of finished parts of each work
         self._workloads = WorkloadCheck(system)
+        self._saver = DataSaver(system)
         self._work_state: RolloutState | None = None
         self._commit_warnings: list[str] = []
 
@@ -125,6 +127,8 @@ class Coordinator:
         rollout = self._config_map.read()
         if rollout:
             self._note(rollout)
+        if not (rollout and rollout.saves_data and rollout.leader == self._name):
+            self._saver.stop()
         if (confirmed := self._config_map.confirmed) and (target := confirmed.current_target):
             with suppress(OSError):  # a full disk must not stop the rollout
                 generations.remember_target(self._system, target)
@@ -289,6 +293,8 @@ class Coordinator:
         if rollout.state != RolloutState.UPDATING:
             self._zones = None
             return seen
+        if rollout.saves_data:
+            return self._save_data(rollout, seen)
         if rollout.restores_objects and self._manifest:
             pending = commit.unapplied_objects(self._api, rollout, self._manifest[1])
             if rollout.held_claims and not rollout.images and (not pending or rollout.skips_objects):
@@ -343,6 +349,8 @@ class Coordinator:
             warning = "; ".join(self._commit_warnings)
             return replace(seen, pending=pending, completed=self._completed["commit"], warning=warning)
         unapplied = commit.unapplied_objects(self._api, rollout, manifest)
+        if rollout.unsaved:
+            return self._end_round_without_objects(rollout, manifest, replace(seen, pending=unapplied))
         if unapplied == commit.NOT_TRIED:
             return replace(seen, pending=unapplied)
         pending = self._continue("revoke", lambda: commit.revoke(self._system, rollout))
@@ -357,6 +365,22 @@ class Coordinator:
             pending = self._continue("keys", lambda: commit.finish_keys(self._system, rollout, manifest))
             seen = replace(seen, completed=self._completed["keys"])
         return replace(seen, pending=pending, readiness=readiness)
+
+    def _end_round_without_objects(self, rollout: Rollout, manifest: UpdateRound, seen: Observation) -> Observation:
+        """Finish the round's credentials and keys. After the last round, save the data."""
+        pending = seen.pending or commit.refused_credentials(self._system, self._api)
+        pending = pending or key_rotation.blocker(self._api, manifest.keys, seen.reports)
+        if pending or not rollout.saves_data:
+            return replace(seen, pending=pending)
+        if pending := self._continue("keys", lambda: commit.finish_keys(self._system, rollout, manifest)):
+            return replace(seen, pending=pending, completed=self._completed["keys"])
+        return self._save_data(rollout, seen)
+
+    def _save_data(self, rollout: Rollout, seen: Observation) -> Observation:
+        node = rollout.unsaved.node if rollout.unsaved else self._name
+        if node != self._name and scheduler.is_available(node, seen):  # the scheduler hands the lead over
+            return seen
+        return replace(seen, saving=self._saver.observe(rollout))
 
     def _release_claims(self, rollout: Rollout, seen: Observation) -> Observation:
         if pending := held_claims.release(self._system, rollout):

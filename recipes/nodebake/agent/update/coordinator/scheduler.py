@@ -64,6 +64,10 @@ _FORCED_CLAIMS = "That also lets pods use the returned data, which the newer cod
 _UNDO_REMEDY = "To undo the update: sudo nodebake update rollback"
 _REPEAT_REMEDY = "To run the hooks again: sudo nodebake update resume"
 _FINISH_REMEDY = "To finish without these workloads, and postpone the removals: sudo nodebake update resume --force"
+_UNSAVED_REMEDY = (
+    "No object or Helm release has changed. To try again: sudo nodebake update resume."
+    " To go on even if that fails, so that a rollback cannot return that data: sudo nodebake update resume --force"
+)
 _MAX_WARNINGS = 1000  # characters
 _RECOVERY_S = 30  # a server that is only briefly unhealthy, as after a restart of etcd, keeps its place in the order
 
@@ -99,6 +103,20 @@ class HelmProgress(NamedTuple):
     failure: str = ""
 
 
+class Saving(NamedTuple):
+    """The state of the program that saves Rollout.unsaved.
+
+    Attributes:
+        exit_code: None while the program runs.
+        message: Its progress. At the end, the reason of a failure, a warning, or "".
+        completed: The number of finished claims.
+    """
+
+    exit_code: int | None = None
+    message: str = ""
+    completed: int = 0
+
+
 @dataclass(frozen=True)
 class Observation:
     """The cluster, as the leader sees it in one step.
@@ -116,6 +134,7 @@ class Observation:
         helm: Observed while `pending` is about objects and Helm releases.
         can_skip: Whether `pending` is about refused objects or unfinished Helm releases.
         readiness: Observed last in the state VERIFYING. With unready workloads, `pending` is about the round's keys.
+        saving: Observed in Rollout.saves_data, once the round's keys are finished.
         warning: What the state COMMITTING has left unapplied or has failed to remove, or "".
         missing_pods: The evicted Pods of the cluster file that are not created again yet, each with the reason.
         has_released_claims: Whether pods can use Rollout.held_claims now.
@@ -136,6 +155,7 @@ class Observation:
     helm: HelmProgress = field(default_factory=HelmProgress)
     can_skip: bool = False
     readiness: Readiness = field(default_factory=Readiness)
+    saving: Saving | None = None
     warning: str = ""
     missing_pods: Sequence[str] = ()
     has_released_claims: bool = False
@@ -166,6 +186,7 @@ def advance(rollout: Rollout, seen: Observation) -> Rollout:
         return replace(result, waiting_for=WaitingFor.NOTHING, waited=0)
     has_moved = (result.state, result.assignments) != (rollout.state, rollout.assignments)
     has_moved |= result.restores_objects != rollout.restores_objects or seen.has_released_claims
+    has_moved |= result.unsaved != rollout.unsaved
     if has_moved or _is_downloading(result, seen):
         return replace(result, waited=0)
     completed = _count_completed(result, seen)
@@ -188,6 +209,8 @@ def _count_completed(rollout: Rollout, seen: Observation) -> int:
         return rollout.counts.get(Phase.READY, 0)
     if (rollout.state, rollout.waiting_for) == (RolloutState.VERIFYING, WaitingFor.WORKLOADS):
         return seen.readiness.ready_pods + 1  # the end of the wait for the objects is progress too
+    if seen.saving:
+        return seen.saving.completed + 1
     return seen.completed + seen.helm.completed
 
 
@@ -233,6 +256,8 @@ def _step(rollout: Rollout, seen: Observation) -> Rollout:
         case RolloutState.UPDATING if rollout.restores_objects:
             waiting = _wait(rollout, _Wait(WaitingFor.OBJECTS, seen.pending or "the objects are rolled back"))
             return replace(waiting, restores_objects=bool(seen.pending))
+        case RolloutState.UPDATING if rollout.saves_data:
+            return _save_data(rollout, seen)
         case RolloutState.UPDATING:
             return _begin_batch(rollout, seen)
         case RolloutState.VERIFYING if seen.helm.is_hook_running:  # the turn of a late machine could kill the hook
@@ -255,7 +280,11 @@ def _verify(rollout: Rollout, seen: Observation) -> Rollout:
     """Wait for the objects, and then for the workloads. A key rotation is complete before that second wait."""
     unready = seen.readiness.unready
     if seen.pending:
-        return _wait(rollout, _Wait(WaitingFor.COMMIT if unready else WaitingFor.OBJECTS, seen.pending))
+        return _wait(
+            rollout, _Wait(WaitingFor.COMMIT if unready or seen.completed else WaitingFor.OBJECTS, seen.pending)
+        )
+    if rollout.saves_data:
+        return _save_data(_with_finished_keys(rollout), seen)
     if unready and not (rollout.is_forced and rollout.has_unready_workloads):
         rollout = _with_finished_keys(rollout)
         return _wait(rollout, _Wait(WaitingFor.WORKLOADS, f"waiting until workloads are ready: {abbreviate(unready)}"))
@@ -264,6 +293,29 @@ def _verify(rollout: Rollout, seen: Observation) -> Rollout:
     if (unready or rollout.skips_objects) and rollout.round >= len(rollout.rounds):
         rollout = _postpone_removals(rollout)
     return move(rollout, Trigger.DONE, "removing what the cluster no longer needs")
+
+
+def _save_data(rollout: Rollout, seen: Observation) -> Rollout:
+    """Wait for the clones and copies, and then let objects and Helm releases change."""
+    if seen.saving is None and rollout.unsaved and is_available(rollout.unsaved.node, seen):
+        rollout = replace(rollout, leader=rollout.unsaved.node)
+    exit_code, message, _ = seen.saving or Saving()
+    if exit_code is None:
+        message = ": ".join(filter(None, ("saving the data of claims for a rollback", message)))
+        return _wait(rollout, _Wait(WaitingFor.PREPARATION, message))
+    if exit_code:
+        reason = message if exit_code == 1 and message else f"see on {rollout.leader}: journalctl -u nodebake-update"
+        rollout = replace(rollout, blocked_drains=(), has_blocked_objects=False, has_unsaved_data=True, is_forced=False)
+        message = f"paused, because the data of claims is not saved: {reason}. {_UNSAVED_REMEDY}. {_UNDO_REMEDY}"
+        return transitions.pause(rollout, Trigger.PROBLEM, message)
+    rollout = replace(rollout.with_unsaved(None), has_unsaved_data=False, warning=_add_warning(rollout, message))
+    return _wait(rollout, _Wait(WaitingFor.OBJECTS, "updating the applications"))
+
+
+def is_available(name: str, seen: Observation) -> bool:
+    """Return whether a control plane could take the lead."""
+    report = seen.reports.get(name, MachineReport())
+    return report.phase in (Phase.READY, Phase.DONE) and not report.health_problem
 
 
 def _postpone_removals(rollout: Rollout) -> Rollout:

@@ -71,7 +71,8 @@ def resume(rollout: Rollout, *, force: bool = False) -> Rollout:
     resumed = _next_attempt(move(rollout, Trigger.RESUME, "resuming the rollout"))
     if not force:
         return resumed
-    if not (rollout.blocked_drains or rollout.has_blocked_objects or rollout.has_unready_workloads):
+    is_blocked = rollout.has_blocked_objects or rollout.has_unready_workloads or rollout.has_unsaved_data
+    if not (rollout.blocked_drains or is_blocked):
         raise UpdateError(
             "cannot force the rollout: no drain has passed its deadline, and no object or workload has paused it",
             "Run the command again without --force",
@@ -81,6 +82,7 @@ def resume(rollout: Rollout, *, force: bool = False) -> Rollout:
         blocked_drains=rollout.blocked_drains,
         has_blocked_objects=rollout.has_blocked_objects,
         has_unready_workloads=rollout.has_unready_workloads,
+        has_unsaved_data=rollout.has_unsaved_data,
         is_forced=True,
     )
 
@@ -139,6 +141,7 @@ def _next_attempt(rollout: Rollout) -> Rollout:
         blocked_drains=(),
         has_blocked_objects=False,
         has_unready_workloads=False,
+        has_unsaved_data=False,
         is_forced=False,
     )
 

@@ -55,7 +55,6 @@ class Steps:
         """Run `nodebake update WORDS`, and judge the result, even if the rollout does not finish."""
         before = self.stage.snapshot(state).rollout
         options = ["--yes", "--canary=1", "--batch=100", f"--timeout={self.timeout}"]
-        # The lab cannot reach the site's backup target, so an update has to go on without copies of volumes.
         answer = "restore" if "rollback" in words else "continue"
         command = self.stage.start(["nodebake", "update", *words, *options], answer=answer)
         settling = Settling(self.stage.log)
@@ -71,6 +70,13 @@ class Steps:
         self.stage.follow(state, settling, is_running, self.timeout)
         state = state._replace(changed_at=time.time())
         snapshot = self.stage.snapshot(state)
+        if snapshot.rollout and snapshot.rollout.has_unsaved_data:
+            # The lab cannot reach the site's backup target, so an update has to go on without copies of volumes.
+            command = self.stage.start(["nodebake", "update", "resume", "--force"])
+            command.wait()
+            self.stage.follow(state, settling, is_running, self.timeout)
+            state = state._replace(changed_at=time.time())
+            snapshot = self.stage.snapshot(state)
         rollout = snapshot.rollout
         if not rollout or not rollout.is_started or (before and before.started == rollout.started):
             return {ROLLOUT: Verdict(Status.FAILED, "the plan was refused", log=command.last_lines())}
@@ -141,7 +147,7 @@ def _test_hooks(output: str) -> list[Json]:
 def _blockers(snapshot: Snapshot, settling: Settling) -> Rows:
     """Return the settled rows that a rollout waits for in vain. The rollout would pause only after its timeout."""
     rollout = snapshot.rollout
-    if not (rollout and rollout.state == RolloutState.VERIFYING and rollout.waited >= _STUCK_S):
+    if not (rollout and rollout.state == RolloutState.VERIFYING and rollout.waited >= _STUCK_S) or rollout.unsaved:
         return {}
     if not settling.is_settled(snapshot.now.timestamp()):
         return {}

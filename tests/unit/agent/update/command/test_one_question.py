@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from nodebake.agent.update.command import image_plan
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.updates.rollout import MachineReport, Phase
 from nodebake.protocol.updates.rotation import CA, Keys, RotationStep
@@ -35,9 +36,10 @@ def data(site: Site, monkeypatch: pytest.MonkeyPatch) -> ClaimData:
     return data
 
 
-def add_risks(site: Site, *risks: str) -> None:
-    if "skipped copy" in risks:
+def add_risks(site: Site, monkeypatch: pytest.MonkeyPatch, *risks: str) -> None:
+    if "late copy" in risks:
         site.manifest = replace(site.manifest, keys=Keys(("a",), (CA,), RotationStep.TRUST))
+        monkeypatch.setattr(image_plan, "create", lambda *_: image_plan.ImagePlan({}, [], frozenset({"shop"})))
     if "lost way back" in risks:
         site.readiness.unstable.return_value = ["Deployment.apps shop/web (pod web-1: CrashLoopBackOff)"]
         site.cluster.reports["worker-1"] = MachineReport(phase=Phase.READY, overwrites_way_back=True)
@@ -45,7 +47,7 @@ def add_risks(site: Site, *risks: str) -> None:
 
 @pytest.mark.usefixtures("data")
 def test_two_risks_make_one_question(site: Site, monkeypatch: pytest.MonkeyPatch, capsys: Output) -> None:
-    add_risks(site, "skipped copy", "lost way back")
+    add_risks(site, monkeypatch, "late copy", "lost way back")
     site.update(THIRD, dry_run=True)
     assert capsys.readouterr().out.count("\nRISK: ") == 2
     monkeypatch.setattr("sys.stdin", io.StringIO("proceed continue\n"))
@@ -55,27 +57,23 @@ def test_two_risks_make_one_question(site: Site, monkeypatch: pytest.MonkeyPatch
     assert site.target.build.number == 3
 
 
+@pytest.mark.usefixtures("data")
 @pytest.mark.parametrize(
     ("risks", "yes", "typed", "starts"),
     [
         ([], False, "y\n", True),
-        (["skipped copy"], True, "continue\n", True),
-        (["skipped copy"], False, "y\ncontinue\n", True),
-        (["skipped copy"], False, "y\ny\n", False),
-        (["failed copy"], False, "y\ncontinue\n", True),
+        (["late copy"], True, "continue\n", True),
+        (["late copy"], False, "y\ncontinue\n", True),
+        (["late copy"], False, "y\ny\n", False),
         (["lost way back"], True, "continue\n", False),
-        (["lost way back", "skipped copy"], True, "proceed\ncontinue\n", True),
-        (["lost way back", "skipped copy"], True, "proceed\n", False),
-        (["lost way back", "failed copy"], True, "proceed\ncontinue\n", True),
-        (["lost way back", "failed copy"], True, "proceed\n", False),
+        (["lost way back", "late copy"], True, "proceed\ncontinue\n", True),
+        (["lost way back", "late copy"], True, "proceed\n", False),
     ],
 )
 def test_the_answers_of_scripts_for_0_4_keep_their_meaning(
-    site: Site, data: ClaimData, risks: list[str], yes: bool, typed: str, starts: bool, monkeypatch: pytest.MonkeyPatch
+    site: Site, risks: list[str], yes: bool, typed: str, starts: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    add_risks(site, *risks)
-    if "failed copy" in risks:
-        data.target_problem = data.clone_problem = "full"
+    add_risks(site, monkeypatch, *risks)
     monkeypatch.setattr("sys.stdin", io.StringIO(typed))
     if starts:
         site.update(THIRD, yes=yes)

@@ -24,6 +24,7 @@ class EarlierData(NamedTuple):
         fingerprint: Trace.fingerprint.
         time: The time of the data, or of the attempt to keep it, in seconds since 1970.
         has_returned: A rollback has put the data back into the claim.
+        plan: ClusterTarget.sequence of the update that has written the record, or 0.
     """
 
     text: str
@@ -33,6 +34,7 @@ class EarlierData(NamedTuple):
     fingerprint: str = ""
     time: float = 0
     has_returned: bool = False
+    plan: int = 0
 
     @property
     def exists(self) -> bool:

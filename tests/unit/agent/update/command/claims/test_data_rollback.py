@@ -2,6 +2,7 @@
 
 import io
 import re
+import time
 from dataclasses import replace
 from unittest.mock import MagicMock, Mock
 
@@ -12,7 +13,7 @@ from nodebake.agent.controller.charts import hooks
 from nodebake.agent.update import progress
 from nodebake.agent.update.command import control, image_plan
 from nodebake.agent.update.command import main as command
-from nodebake.agent.update.command.claims import volume_plan
+from nodebake.agent.update.command.claims import save_data
 from nodebake.agent.update.command.objects import removal_plan
 from nodebake.agent.update.coordinator import held_claims
 from nodebake.protocol.backups.claims import Method
@@ -268,7 +269,7 @@ def test_the_data_does_not_return_if_the_newer_code_could_get_it(
 
 
 def test_the_advice_is_a_command_of_the_plug_in(site: Site, data: ClaimData, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(volume_plan.backup_target, "mount_point", lambda _: "/mnt/backups")
+    monkeypatch.setattr(save_data.backup_target, "mount_point", lambda _: "/mnt/backups")
     data.add_target()
     site.claims.append(claim("shop/other", Method.NONE))
     site.finish(SECOND)
@@ -279,8 +280,7 @@ def test_the_advice_is_a_command_of_the_plug_in(site: Site, data: ClaimData, mon
 
 
 def test_the_data_from_before_the_first_failed_update_returns(site: Site, data: ClaimData) -> None:
-    site.update(SECOND)
-    control.pause(site.cluster.system)
+    site.reach_applications(SECOND)
     site.finish(THIRD)
     site.run(command.roll_back, with_data=True)
     assert data.replaced == [(DB, "before-1")]
@@ -316,3 +316,22 @@ def test_data_that_has_returned_once_returns_again_after_a_later_update(site: Si
     site.finish(child(THIRD, 4))
     site.run(command.roll_back, with_data=True)
     assert data.replaced == [(DB, "before-1"), (DB, "before-2")]
+
+
+def test_the_plan_does_not_expire_while_data_returns(
+    site: Site, data: ClaimData, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def replace_slowly(*_: object) -> list[str]:
+        with control.connect(site.cluster.system) as config_map:
+            control.modify(config_map, lambda stored: replace(stored or STARTED, waited=3000))
+        deadline = time.monotonic() + 30
+        while site.cluster.rollout.waited:
+            assert time.monotonic() < deadline
+            time.sleep(0.01)
+        return []
+
+    site.finish(SECOND)
+    monkeypatch.setattr("nodebake.agent.update.command.offer._RENEWAL_S", 0.01)
+    monkeypatch.setattr("nodebake.agent.backup.restore.replace", replace_slowly)
+    site.run(command.roll_back, with_data=True)
+    assert site.cluster.rollout.is_running
