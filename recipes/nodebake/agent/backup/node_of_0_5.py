@@ -68,6 +68,8 @@ def _words(request: Call[object]) -> list[str]:
             return ["replace-volume", *options, *_arguments(volume)]
         case calls.ListSetAside(claim):
             return ["list-set-aside", "--", claim]
+    if type(request) not in _WITH_CHANNEL:
+        raise AgentError("the node still runs Nodebake 0.5", "Finish its update first")
     return [_WITH_CHANNEL[type(request)]]
 
 

@@ -17,7 +17,7 @@ from ..host.log import printable
 from ..kube.client import Api, get_object
 from ..kube.resources import VOLUMES
 from ..volumes import swap
-from ..volumes.calls import Inspect, Move
+from ..volumes.calls import CloneHeld, Inspect, Move, Peek
 from ..volumes.directory import EXISTING, LocalVolume
 from ..volumes.set_aside import DELETED
 from . import claim_pods, copy_to_node, hold_owner, node_client, node_launcher
@@ -121,14 +121,20 @@ def replace(api: Api, claim: Json, source: Source) -> list[str]:
     lines = []
     if result.left_out:
         lines.append(f"These special files or attributes were left out: {printable(result.left_out, 1200)}")
-    name = "{namespace}/{name}".format(**claim["metadata"])
-    for path in result.replaced:
-        replaced = printable(path, 1000)
-        lines.append(f"The replaced data is on {volume.node} in {replaced}")
-        entry = shlex.quote(Path(replaced).name)
-        lines.append(f"  To get it back: kubectl nodebake restore {name} --copy {entry}")
-        lines.append(f"  To delete it: kubectl nodebake free --node {volume.node} {entry}")
-    return lines
+    return lines + _whereabouts("The replaced data", claim, volume, result.replaced)
+
+
+def clone(api: Api, claim: Json) -> list[str]:
+    """Set a clone of a held claim's data aside, and return a report."""
+    volume = _volume_of(api, claim)
+    result = node_client.call(api, volume.node, CloneHeld(volume))
+    return _whereabouts("A clone of the newest data", claim, volume, result.replaced)
+
+
+def peek(api: Api, claim: Json, files: list[str]) -> dict[str, str]:
+    """Return the answer to calls.Peek for a bound claim."""
+    volume = _volume_of(api, claim)
+    return node_client.call(api, volume.node, Peek(volume, files))
 
 
 def is_in_service(api: Api, claim: Json) -> bool:
@@ -182,6 +188,18 @@ def bind(api: Api, claim: Json, preferred_node: str) -> Json:
         if bound := node_launcher.wait_for(bound_claim):
             return bound
     raise AgentError("the claim has got no volume", f"See `kubectl -n {metadata['namespace']} events`, and read {PAGE}")
+
+
+def _whereabouts(subject: str, claim: Json, volume: LocalVolume, places: list[str]) -> list[str]:
+    name = "{namespace}/{name}".format(**claim["metadata"])
+    lines = []
+    for path in places:
+        place = printable(path, 1000)
+        lines.append(f"{subject} is on {volume.node} in {place}")
+        entry = shlex.quote(Path(place).name)
+        lines.append(f"  To get it back: kubectl nodebake restore {name} --copy {entry}")
+        lines.append(f"  To delete it: kubectl nodebake free --node {volume.node} {entry}")
+    return lines
 
 
 def _series_of(source: Source, claim: Json, volume: Json) -> str:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import logging
+import os
+import stat
+from collections.abc import Iterable
 from contextlib import suppress
 
 from nodebake.protocol.errors import AgentError
 
 from ..host.system import System
-from ..volumes import calls, set_aside, swap, tar_stream
-from ..volumes.directory import BusyError, Directory, LocalVolume, declared, pods_with, without_links
+from ..volumes import calls, scan, set_aside, swap, tar_stream
+from ..volumes.directory import BusyError, Directory, LocalVolume, declared, pinned, pods_with, without_links
 from ..volumes.set_aside import Entry
 
 log = logging.getLogger(__name__)
@@ -54,6 +57,20 @@ def inspect(system: System, volume: LocalVolume) -> calls.State:
         replaced=sorted(replaced)[-20:],
         disk=existing.stat().st_dev,
     )
+
+
+def peek(system: System, volume: LocalVolume, paths: Iterable[str]) -> dict[str, str]:
+    """Carry out calls.Peek. The volume may be held."""
+    directory = Directory(system, volume.path)
+    top = directory.path if directory.path.exists() else directory.content
+    beginnings = {}
+    for path in paths:
+        file = top / path
+        with suppress(FileNotFoundError, NotADirectoryError), pinned(file.parent) as place, scan.opened(place) as parent:
+            if (descriptor := scan.open_entry(parent, file.name, stat.S_IFREG)) is not None:
+                with os.fdopen(descriptor, "rb") as opened:
+                    beginnings[path] = opened.read(64).hex()
+    return beginnings
 
 
 def hold(system: System, volume: LocalVolume) -> None:

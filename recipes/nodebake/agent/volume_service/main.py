@@ -38,6 +38,10 @@ def carry_out(call: Call[object], caller: Caller) -> object:
             holds.release(system, volume)
         case calls.Move(volume, earlier, origin, label):
             return replacement.replace_data(system, volume, "", None, earlier=earlier, origin=origin, label=label)
+        case calls.CloneHeld(volume):
+            return replacement.set_clone_aside(system, volume)
+        case calls.Peek(volume, paths):
+            return holds.peek(system, volume, paths)
         case calls.Fill():
             return target_to_volume.fill(system, caller, call)
         case calls.CopyVolumes():

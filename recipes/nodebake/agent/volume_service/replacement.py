@@ -6,19 +6,24 @@ import os
 import stat
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 
 from nodebake.protocol.errors import AgentError
 
+from ..host import files
 from ..host.log import abbreviate, printable
 from ..host.system import System, run_checked
 from ..volumes import calls, set_aside, swap
-from ..volumes.directory import EXISTING, Directory, LocalVolume, pods_with, without_links
+from ..volumes.directory import EXISTING, RESERVED, Directory, LocalVolume, pinned, pods_with, without_links
 from ..volumes.set_aside import Entry
-from . import containers
+from . import containers, headroom
+from .cloner import clone_space
+from .cloner.clone import TOP, Clone
 from .holds import LOCK_S, NEW, finish_swap, hold_directory, release_directory
 
 _UNMOUNT_S = 120
+_CHECK_S = 0.05
 
 
 def replace_data(
@@ -66,6 +71,33 @@ def replace_data(
         if not label:
             release_directory(directory, volume.bound_at)
     return calls.Replaced(replaced, abbreviate(list(map(printable, left_out))))
+
+
+def set_clone_aside(system: System, volume: LocalVolume) -> calls.Replaced:
+    """Carry out calls.CloneHeld."""
+    directory = Directory(system, volume.path)
+    if directory.is_mount and not directory.work.parent.exists():  # Kafka would not start again
+        raise AgentError(f"the volume is a mount point, and has no directory {RESERVED} for the clone")
+    set_aside.remember(system, volume.path)
+    with directory.locked(patience_s=LOCK_S), ExitStack() as stack:
+        _wait_until_unmounted(system, directory, volume.name)
+        clone = Clone(directory.content, directory.excluded, stack.enter_context(clone_space.reserved(directory)), stack)
+        next_check = 0.0
+
+        def require_room() -> None:
+            nonlocal next_check
+            if time.monotonic() > next_check:
+                next_check = time.monotonic() + _CHECK_S
+                if headroom.is_short(system, clone.path):
+                    raise AgentError("the disk has no room for a clone")
+
+        clone.update(0, require_room)
+        run_checked("sync", "--file-system", str(directory.work))
+        name = swap.unused_name(directory, "")
+        with pinned(directory.work) as work:
+            os.rename(TOP, work / name, src_dir_fd=clone.home)
+            files.fsync(work)
+    return calls.Replaced([str(directory.work / name)])
 
 
 def _accept_inherited(directory: Directory, volume: LocalVolume, label: str) -> None:

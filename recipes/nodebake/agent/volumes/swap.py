@@ -47,8 +47,7 @@ class Swap:
     @classmethod
     def begin(cls, directory: Directory, source: str, subdirectory: str) -> Swap:
         """Record a swap of the volume, or of only its `subdirectory`."""
-        while (directory.work / (aside := _name_for(subdirectory))).exists():
-            time.sleep(1)
+        aside = unused_name(directory, subdirectory)
         if target(directory, subdirectory) == directory.path and directory.entries(directory.path):
             without_links(directory.work / _MOVING).mkdir(exist_ok=True)
         _sync(directory)
@@ -111,6 +110,14 @@ def forget(directory: Directory) -> None:
         files.fsync(directory.work)
 
 
+def unused_name(directory: Directory, subdirectory: str) -> str:
+    """Return a name for the replaced data of a volume, or of only its `subdirectory`."""
+    suffix = f"+{quote(subdirectory, safe='')}" if subdirectory else ""
+    while (directory.work / (name := f"{REPLACED}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}{suffix}")).exists():
+        time.sleep(1)
+    return name
+
+
 def subdirectory_of(name: str) -> str:
     """Return the directory in the volume that replaced data comes from, or "" for the whole volume."""
     return unquote(name.partition("+")[2])
@@ -138,11 +145,6 @@ def _write(directory: Directory, source: str, aside: str) -> None:
         draft.symlink_to(f"{source}/{aside}")
         draft.rename(work / _RECORD)
         files.fsync(work)
-
-
-def _name_for(subdirectory: str) -> str:
-    suffix = f"+{quote(subdirectory, safe='')}" if subdirectory else ""
-    return f"{REPLACED}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}{suffix}"
 
 
 def _swap_entries(directory: Directory, source: Path, aside: Path) -> None:
