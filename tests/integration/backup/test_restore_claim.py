@@ -37,6 +37,7 @@ from nodebake.agent.kube import masters
 from nodebake.agent.kube.client import MERGE, Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity, issue
 from nodebake.agent.restore import after_restore, interim, site_claims
+from nodebake.agent.restore.progress import Progress
 from nodebake.agent.restore.site_claims import Fate
 from nodebake.agent.status.cluster import recreated_claims
 from nodebake.agent.volume_service import set_aside_expiry, volume_watch
@@ -467,7 +468,8 @@ def settle(site: Site, copy: Copy) -> site_claims.Outcome:
     """Do what `restore site` does for a claim if the target has only this copy."""
     [claim] = [claim for claim in bound_claims.read(site.stand.admin, True) if claim.name == copy.name]
     found = catalog.Catalog(copies=[copy], target=site.copies().target)
-    return site_claims.SiteClaims(site.stand.admin, found, (), True, site_claims.COMMAND).settle(claim)
+    times = site_claims.Times(site.system, Progress("backup"), [claim])
+    return site_claims.SiteClaims(site.stand.admin, found, (), True, site_claims.COMMAND, times).settle(claim)
 
 
 def test_the_node_reports_a_lost_volume_until_it_is_restored(site: Site) -> None:

@@ -5,6 +5,7 @@ import itertools
 import json
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -50,8 +51,9 @@ from tests.support.applications.chart_installer import (
 )
 from tests.support.applications.charts import job, package
 from tests.support.applications.removals import confirm_target
-from tests.support.backup import application_site, volume_nodes
+from tests.support.backup import application_site, database_operator, volume_nodes
 from tests.support.backup.application_site import BLANK, BROKEN, ON_NODE, Site, Start
+from tests.support.backup.database_operator import INSTANCES, path_of, write_instance
 from tests.support.kubernetes.plane import eventually
 
 pytestmark = [pytest.mark.built, pytest.mark.needs("root")]
@@ -289,7 +291,7 @@ def test_after_helm_uninstall_the_later_moments_are_passed_over(shop: Shop) -> N
     output = shop.run("--keep-data")
     assert re.search(rf"passed over: moment {later} .*: it lacks Helm release {shop.name}/app", output)
     shop.assert_back(NEWER)
-    assert not shop.site.set_aside(shop.name)
+    assert shop.site.set_aside(shop.name) == [("replaced", NEWER)], "the clone"
     assert shop.site.stand.found(f"{ROLES}/{shop.name}-reader")
     assert shop.site.stand.found(f"/apis/{RBAC}/v1/namespaces/default/rolebindings/{shop.name}-viewer")
     with backup_target.attached(shop.site.system) as target:
@@ -359,7 +361,7 @@ def test_a_repetition_finishes_a_restore_that_was_interrupted_again_and_again(sh
     shop.site.starts.clear()
     assert "finishes the restore" in shop.run()
     shop.assert_back("written after the restore")
-    assert shop.site.set_aside(shop.name) == ([] if options else [("replaced", NEWER)])
+    assert shop.site.set_aside(shop.name) == [("replaced", NEWER)]
 
 
 @pytest.mark.long
@@ -498,3 +500,179 @@ def test_mistakes_get_a_remedy(empty: Shop) -> None:
     shop.monkeypatch.setattr(main.paths, "BACKUP_TARGET", f"{paths.BACKUP_TARGET}.missing")
     with pytest.raises(AgentError, match="were not saved, because this cluster has no backup target"):
         shop.run()
+
+
+@dataclass
+class Database:
+    """Three instances under an operator. They have failed over from db-1 to db-2 since the backup."""
+
+    shop: Shop
+
+    def open(self) -> None:
+        shop = self.shop
+        shop.api.call("POST", "/api/v1/namespaces", {"metadata": {"name": shop.name}})
+        cluster = self.create("Cluster", {"targetPrimary": "db-1", "bootstrapped": True, "observedGeneration": 1})
+        self.create("Backup", {"phase": "completed"})
+        self.create("Restore", {})
+        for name in INSTANCES:
+            database_operator.add_claim(shop.api, cluster, name)
+        eventually(lambda: self.read() == [BLANK] * 3, "the instances run")
+        for name in INSTANCES:
+            write_instance(self.file(name), SAVED, 1, is_primary=name == "db-1")
+        shop.api.call("PATCH", f"{path_of(shop.name)}/db", {"spec": {"replicates": True}}, kind=MERGE)
+        shop.back_up()
+        shop.api.call("PATCH", f"{path_of(shop.name)}/db", {"spec": {"replicates": False}}, kind=MERGE)
+        shop.api.call("PATCH", f"{path_of(shop.name)}/db/status", {"status": {"targetPrimary": "db-2"}}, kind=MERGE)
+        write_instance(self.file("db-2"), NEWER, 2, is_primary=True)
+        write_instance(self.file("db-3"), NEWER, 2, is_primary=False)
+
+    def create(self, kind: str, status: dict) -> dict:
+        collection = path_of(self.shop.name, f"{kind.lower()}s")
+        self.shop.api.call("POST", collection, resource(database_operator.VERSION, kind, "db", spec={}))
+        return self.shop.api.call("PATCH", f"{collection}/db/status", {"status": status}, kind=MERGE)
+
+    @property
+    def cluster(self) -> dict:
+        return self.shop.api.call("GET", f"{path_of(self.shop.name)}/db")
+
+    def file(self, name: str) -> Path | None:
+        return self.shop.site.database(self.shop.name, name)
+
+    def read(self, names=INSTANCES) -> list[str]:
+        return [file.read_text() if file and file.exists() else "" for file in map(self.file, names)]
+
+    def assert_back(self, primary: str, data: str, names=INSTANCES) -> None:
+        assert [self.shop.found("pods", name)["status"]["phase"] for name in names] == ["Running"] * len(names)
+        status = self.cluster["status"]
+        assert (status["targetPrimary"], status["bootstrapped"], status["observedGeneration"]) == (primary, True, 0)
+        eventually(lambda: self.read(names) == [data] * len(names), "the replicas follow")
+
+
+@pytest.fixture
+def database(empty: Shop) -> Iterator[Database]:
+    with database_operator.running(empty.site, empty.name):
+        database = Database(empty)
+        database.open()
+        yield database
+
+
+def test_the_newest_data_survives_a_failover_since_the_backup(database: Database) -> None:
+    shop = database.shop
+    shop.api.call("DELETE", shop.path)
+    output = shop.run("--keep-data --yes", answer="")
+    database.assert_back("db-2", NEWER)
+    assert shop.site.set_aside(shop.name) == [("replaced", NEWER), ("replaced", NEWER), ("replaced", SAVED)]
+    for kind in ("Backup", "Restore"):
+        assert f"would carry out the request again: {kind}.postgresql.cnpg.io {shop.name}/db" in output
+        assert not list(shop.api.items(path_of(shop.name, f"{kind.lower()}s")))
+
+
+def test_a_lost_instance_gets_no_copy_beside_newer_data(database: Database) -> None:
+    shop = database.shop
+    shutil.rmtree(database.file("db-1").parent)
+    shop.api.call("DELETE", shop.path)
+    with pytest.raises(AgentError, match=f"no node has the newest data of {shop.name}/db-1") as refusal:
+        shop.run("--keep-data")
+    assert not shop.site.stand.found(shop.path)
+    [option] = re.findall("add: (--without .*)", str(refusal.value))
+    assert "It is left to its operator" in shop.run(f"--keep-data {option}")
+    database.assert_back("db-2", NEWER, INSTANCES[1:])
+    assert not shop.found("persistentvolumeclaims", "db-1")
+
+
+@pytest.mark.long
+def test_a_replica_that_was_replaced_since_the_backup_can_be_the_primary(database: Database) -> None:
+    shop = database.shop
+    for plural in ("persistentvolumeclaims", "pods"):
+        shop.api.call("DELETE", f"{shop.path}/{plural}/db-1")
+    eventually(lambda: shop.site.set_aside(shop.name), "the claim is deleted")
+    database_operator.add_claim(shop.api, database.cluster, "db-1")
+    eventually(lambda: database.read(["db-1"]) == [BLANK], "the replica runs")
+    write_instance(database.file("db-1"), "the newest orders", 3, is_primary=True)
+    assert shop.run("--keep-data --dry-run").count("keeps its newest data") == 3
+    shop.api.call("DELETE", shop.path)
+    shop.run("--keep-data --yes", answer="")
+    database.assert_back("db-1", "the newest orders")
+
+
+@pytest.mark.long
+def test_copies_return_with_their_status_but_not_beside_a_newer_replica(database: Database) -> None:
+    shop = database.shop
+    database_operator.add_claim(shop.api, database.cluster, "db-4")
+    with pytest.raises(AgentError, match=f"has the claim {shop.name}/db-4, which is newer than the moment"):
+        shop.run()
+    shop.api.call("DELETE", f"{shop.path}/persistentvolumeclaims/db-4")
+    try_call(shop.api, "DELETE", f"{shop.path}/pods/db-4", tolerated=(404,))
+    eventually(lambda: not shop.found("persistentvolumeclaims", "db-4"), "the claim is deleted")
+    shop.run()
+    database.assert_back("db-1", SAVED)
+
+
+@pytest.mark.long
+def test_a_failed_clone_keeps_the_pods_waiting_and_an_absent_operator_is_a_failure(database: Database) -> None:
+    shop = database.shop
+    shop.api.call("DELETE", shop.path)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(restore, "clone", Mock(side_effect=AgentError("no room")))
+        with pytest.raises(AgentError, match=f"(?s)no room.*--without {shop.name}/db-1"):
+            shop.run("--keep-data")
+    assert not database.file("db-1")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(database_operator, "_reconcile", Mock())
+        patch.setattr(work, "_READY_S", 1)
+        with pytest.raises(AgentError, match=f"Cluster.postgresql.cnpg.io {shop.name}/db: its operator has created no"):
+            shop.run(f"--without {shop.name}/db-1")
+    eventually(lambda: database.read() == [NEWER] * 3, "the operator has started the pods")
+
+
+def test_a_service_gets_back_what_is_free(empty: Shop) -> None:
+    shop = empty
+    shop.api.call("POST", "/api/v1/namespaces", {"metadata": {"name": shop.name}})
+    for name in ("free", "taken"):
+        shop.create(
+            "services", name, spec={"type": "NodePort", "ports": [{"name": "a", "port": 1}, {"name": "b", "port": 2}]}
+        )
+    free, taken = (shop.found("services", name)["spec"] for name in ("free", "taken"))
+    shop.back_up()
+    shop.api.call("DELETE", f"{shop.path}/services")
+    rival = {"type": "NodePort", "clusterIP": taken["clusterIP"], "ports": taken["ports"][:1]}
+    shop.api.call("POST", "/api/v1/namespaces/default/services", {"metadata": {"name": "rival"}, "spec": rival})
+    output = shop.run()
+    assert shop.found("services", "free")["spec"] == free
+    assert shop.found("services", "taken")["spec"]["ports"][1] == taken["ports"][1]
+    losses = re.findall(r"/(\w+) does not get its (.*) back, because Service default/rival has it", output)
+    assert losses == [
+        ("taken", f"address {taken['clusterIP']}"),
+        ("taken", f"node port {taken['ports'][0]['nodePort']}"),
+    ]
+    assert "changed back" not in shop.run("--dry-run")
+
+
+@pytest.mark.long
+def test_an_operator_gets_its_webhook_before_it_is_ready_and_the_policy_afterwards(empty: Shop) -> None:
+    shop = empty
+    hook = {"name": "a.example.com", "admissionReviewVersions": ["v1"], "sideEffects": "None"}
+    hook["clientConfig"] = {"service": {"namespace": shop.name, "name": "absent"}}
+    hook["rules"] = [{"apiGroups": ["example.com"], "apiVersions": ["*"], "operations": ["*"], "resources": ["*"]}]
+    configuration = resource(
+        "admissionregistration.k8s.io/v1", "ValidatingWebhookConfiguration", shop.name, webhooks=[hook]
+    )
+    path = f"/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations/{shop.name}"
+    archive = package(shop.site.stand.folder / "operator.tgz", json.dumps(configuration), TEMPLATES[-2])
+    shop.site.charts[shop.name] = chart(shop.site.stand, shop.name, archive)
+    update(shop.site)
+    shop.back_up()
+    shop.helm("uninstall", "app")
+    policies = []
+
+    def start_operator(*_: object) -> list[str]:
+        [live] = shop.api.call("GET", path)["webhooks"]
+        policies.append(live["failurePolicy"])
+        live["clientConfig"]["caBundle"] = "cmVuZXdlZA=="
+        shop.api.call("PATCH", path, {"webhooks": [live]}, kind=MERGE)
+        return []
+
+    shop.monkeypatch.setattr(work.pods, "unready", start_operator)
+    shop.run()
+    [live] = shop.api.call("GET", path)["webhooks"]
+    assert (policies, live["failurePolicy"], live["clientConfig"]["caBundle"]) == (["Ignore"], "Fail", "cmVuZXdlZA==")

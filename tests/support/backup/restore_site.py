@@ -43,6 +43,7 @@ class Site:
         rollout: The stored rollout, or None.
         held: The volumes that the node holds.
         filled: The claim of each volume that has got a copy -> whether its pod was still running then.
+        surviving: The volumes whose data outlives the site.
     """
 
     def __init__(self, folder, monkeypatch, names=("db",)):
@@ -54,6 +55,7 @@ class Site:
         self.rollout = None
         self.held = set()
         self.filled = {}
+        self.surviving = set()
         self._names = names
         self._is_lost = False
         self._monkeypatch = monkeypatch
@@ -78,6 +80,11 @@ class Site:
             replace(copy, repository=replace(copy.repository, is_retired=True)) for copy in self.found.copies
         ]
 
+    def mark(self, instant):
+        index = self._contents.index
+        self._contents.index = replace(index, moments=[replace(index.moments[0], instant=instant)])
+        self.found.instants = {1: instant}
+
     def use_other_disk(self, time):
         self.api.objects[target_status.PATH] = {
             "data": {"targets": json.dumps({"other": time.timestamp(), "attached": 0})}
@@ -96,7 +103,11 @@ class Site:
     def _restore_site(self):
         self._is_lost = True
         for outcome in site._restore_claims(
-            self.api, self.found, Progress("backup"), site.Options("", "", (), False, True)
+            self.system,
+            self.api,
+            self.found,
+            Progress.load(self.system) or Progress("backup"),
+            site.Options("", "", (), False, True),
         ):
             if outcome.fate != site_claims.Fate.RESTORED:
                 raise AgentError(outcome.describe())
@@ -144,8 +155,11 @@ class Site:
 
     def _call_node(self, _api, _node_name, call, *_):
         match call:
-            case calls.Inspect():
-                return calls.State(self._is_lost, "", False, [], self.usable_bytes, [], self.disk)
+            case calls.Inspect(volume):
+                is_lost = (
+                    self._is_lost and volume.name not in self.surviving and f"shop/{volume.name}" not in self.filled
+                )
+                return calls.State(is_lost, "", False, [], self.usable_bytes, [], self.disk)
             case calls.Hold(volume):
                 self.held.add(volume.name)
             case calls.Release(volume):
@@ -165,7 +179,7 @@ class Site:
     def _replace_services(self):
         saved = Objects([item for item in self.api.objects.values() if "kind" in item])
         moment = Moment(1, "shop", NOON.timestamp(), objects="saved", is_whole=True)
-        contents = Mock(index=Index("attached", 0, 1, [moment]), problems=[], unknown_keys=[])
+        self._contents = contents = Mock(index=Index("attached", 0, 1, [moment]), problems=[], unknown_keys=[])
         changes = MagicMock(obstacles=[], changed={}, removed=[], doubtful=[], items=[], created=[])
         replacements = {
             "nodebake.agent.cli.restore_claim.System": lambda: self.system,

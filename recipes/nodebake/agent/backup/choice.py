@@ -2,8 +2,9 @@
 
 A restore gets its data from for_claim(), for_namespace(), for_site() or for_rollback(). These refuse to guess if newer
 data may exist. Then check() looks for what would make the restore fail, and require_trust() asks about retired keys.
-Pods stop only afterwards. No guard stops a rollback itself, because it comes here only for the data. It replaces the
-running update, so for_rollback() checks only the room.
+require_one_instant() asks before claims get data from different times. Pods stop only afterwards. No guard stops a
+rollback itself, because it comes here only for the data. It replaces the running update, so for_rollback() checks only
+the room.
 
 All names of claims are NAMESPACE/CLAIM. The functions raise Refusal, other AgentErrors, or OSError.
 """
@@ -12,7 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -20,29 +21,36 @@ from typing import NamedTuple
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.kubernetes.workloads import custom_owner
 from nodebake.protocol.updates.rollout import WORKING_STATES
 
 from ..backup_store import catalog, series
 from ..backup_store.bound_claims import Claim
 from ..backup_store.catalog import Catalog
-from ..backup_store.index import Contents
+from ..backup_store.index import Contents, Instant
 from ..backup_store.repository import Copy, last_good
 from ..backup_store.target_status import TargetStatus
 from ..controller import stored_approvals
 from ..controller.charts import managed_releases
-from ..host.log import printable
+from ..host.log import abbreviate, printable
 from ..host.question import confirm
 from ..host.system import System
-from ..kube.client import Api
+from ..kube.client import Api, get_object
 from ..volumes.directory import EXISTING
 from ..volumes.set_aside import BEFORE, DELETED
 from ..volumes.swap import REPLACED
-from . import restore, set_aside_data
+from . import namespace_restores, restore, set_aside_data
 from .hold_owner import Owner
 from .restore import PAGE, Source, VolumeState
 from .set_aside_data import Kept
 
 log = logging.getLogger(__name__)
+
+TIME_WARNINGS = {
+    Instant.SEVERAL: "the claims' data is NOT FROM ONE INSTANT, so it may not fit together",
+    Instant.COMMANDS: "the claims' data is not from one instant, because backup commands have copied a part earlier",
+    Instant.UNKNOWN: "the claims' data may not be from one instant, because Nodebake 0.5 or earlier has listed it",
+}
 
 
 class Refusal(AgentError):
@@ -86,13 +94,15 @@ class Remains:
         state: The local volume of the present claim, or None.
         is_in_place: The present claim, or the retained volume, has the newest data of the moment's series.
         deleted: The newest set-aside data of that series, or None.
-        remarks: Lines about other data, and about nodes that cannot be asked.
+        candidates: The set-aside data of all deleted claims with this name.
+        remarks: Lines about nodes that cannot be asked.
         is_certain: No node has newer data than is known here.
     """
 
     state: VolumeState | None = None
     is_in_place: bool = False
     deleted: Kept | str | None = None
+    candidates: list[Kept] = field(default_factory=list)
     remarks: list[str] = field(default_factory=list)
     is_certain: bool = True
 
@@ -126,9 +136,12 @@ def for_claim(system: System, api: Api, name: str, copy_id: str, state: VolumeSt
         state: The volume that gets the data, or None if its claim is missing or not bound.
         stack: Keeps the backup target attached, if the data is a copy.
     """
-    return _on_nodes(system, api, name, copy_id, state) or at_target(
+    source = _on_nodes(system, api, name, copy_id, state) or at_target(
         system, TargetStatus.read(api), name, copy_id, stack
     )
+    if state and not copy_id and state.restored != restore.label_of(source):
+        _require_no_peers(api, name, state, source)
+    return source
 
 
 def is_on_a_node(copy_id: str) -> bool:
@@ -179,6 +192,43 @@ def for_namespace(claim: SavedClaim, remains: Remains) -> Copy | None:
     if claim.is_opted_out:
         return None
     raise Refusal(f"no node has the data of {claim.name}, and no copy can be restored", without)
+
+
+def require_no_mix(copies: Sequence[Copy], kept: Sequence[str]) -> None:
+    """Refuse to give some claims of a namespace a copy while the claims `kept` get their newer data.
+
+    An operator may take the copy for the truth, and rewind the others. A node sets no empty volume aside, so an empty
+    copy is no older than their data.
+    """
+    lost = [copy.name for copy in copies if not copy.is_empty]
+    if lost and kept:
+        without = " ".join(f"--without {name}" for name in lost)
+        lines = [
+            f"Nothing was changed. A copy would be older than the data of {abbreviate(kept)}.",
+            f"To use that newest data, and go on without the lost data, add: {without}",
+            "To give all claims their copies, and set the newer data aside, remove: --keep-data",
+        ]
+        raise Refusal(f"no node has the newest data of {abbreviate(lost)}", "\n  ".join(lines))
+
+
+def instant_of(copies: Sequence[Copy], instants: Mapping[int, Instant]) -> Instant:
+    """Return how the copies of one namespace are related in time. `instants` is Catalog.instants."""
+    runs = {copy.run for copy in copies}
+    if len(copies) <= 1:
+        return Instant.ONE
+    return instants.get(runs.pop(), Instant.UNKNOWN) if len(runs) == 1 else Instant.SEVERAL
+
+
+def require_one_instant(namespace: str, instant: Instant, remedy: str) -> None:
+    """Ask before the claims of a namespace get data from different times. --yes does not answer this question.
+
+    The other TIME_WARNINGS only precede the plan's own question, so that the scripts for version 0.5.0 keep working.
+    """
+    if instant == Instant.SEVERAL:
+        print(f"In the namespace {namespace}, {TIME_WARNINGS[instant]}.")
+        if not confirm("Restore it nevertheless?"):
+            problem = f"the claims of {namespace} would have data from different times, and you have not accepted that"
+            raise Refusal(problem, f"{remedy}. Or answer y. --yes is not enough")
 
 
 def require_newest_moment(contents: Contents, status: TargetStatus, time: float, option: str) -> None:
@@ -371,6 +421,23 @@ def _on_nodes(system: System, api: Api, name: str, copy_id: str, state: VolumeSt
         return next(iter(deleted.values()))
     lines = [*doubts, *(f"For {text}, add: --copy {option}" for option, text in choices.items())]
     raise Refusal(f"only you can choose the data for {name}", "\n  ".join(["Nothing was changed.", *lines]))
+
+
+def _require_no_peers(api: Api, name: str, state: VolumeState, source: Copy | Kept | str) -> None:
+    """Refuse to take one of an operator's claims back in time. The operator may then rewind the others."""
+    path = restore.claim_path(name)
+    claim = get_object(api, path)
+    owner = custom_owner(claim)
+    if not owner or claim["spec"].get("volumeName") != state.volume.name:
+        return
+    if sum(custom_owner(other).get("uid") == owner["uid"] for other in api.items(path.rpartition("/")[0])) > 1:
+        lines = [
+            "If it is a replica, delete the claim and its pod. Its operator then fills a new one.",
+            f"To restore all claims from one instant, run: {namespace_restores.command(name.partition('/')[0])}",
+            f"To restore only this claim nevertheless, add: --copy {restore.name_of(source)}",
+        ]
+        title = printable(f"{owner['kind']} {owner['name']}")
+        raise Refusal(f"the other claims of the {title} may have newer data than {name} would get", "\n  ".join(lines))
 
 
 def _named(found: Sequence[Kept], copy_id: str, own: Sequence[str], doubts: Sequence[str]) -> Kept:

@@ -31,6 +31,8 @@ class Progress:
         filled: NAMESPACE/CLAIM -> UID, for the claims that have their data. Their pods may have written since.
         has_data: All claims have their data.
         stale: The titles of the replaced Secrets and ConfigMaps whose pods still have to restart.
+        kept: The filled claims that have kept their newest data.
+        statuses: The titles of the custom resources that still have to get their saved status.
     """
 
     target: str
@@ -41,6 +43,8 @@ class Progress:
     filled: dict[str, str] = field(default_factory=dict)
     has_data: bool = False
     stale: list[str] = field(default_factory=list)
+    kept: list[str] = field(default_factory=list)
+    statuses: list[str] = field(default_factory=list)
 
 
 _PROGRESS = Reader(

@@ -11,7 +11,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import chain
 from typing import NamedTuple
@@ -20,10 +20,10 @@ from urllib.parse import quote, urlencode
 from nodebake.protocol.backups import claims
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.kubernetes import generated
-from nodebake.protocol.kubernetes.workloads import controller_of
+from nodebake.protocol.kubernetes.workloads import controller_of, custom_owner
 from nodebake.protocol.types import Json
 
-from ..backup_store.objects import Objects
+from ..backup_store.objects import Objects, State
 from ..host.log import printable
 from ..kube.client import METADATA_LIST, Api, get_object
 
@@ -40,6 +40,7 @@ _PAGE = 10  # objects
 _MEMORY = 100_000_000  # bytes for the objects of one namespace
 _VALUE_BYTES = 100  # what Python needs for a parsed value, besides its text
 _DEPTH = 200  # levels of an object; the API server accepts more than Python can write
+MAX_OWNERS = 8  # between a pod and its custom resource. A tenant can write a cycle
 _LIST_S = 120  # for the objects of one kind in one namespace
 
 
@@ -63,11 +64,37 @@ class _Resource(NamedTuple):
 
 @dataclass
 class _Collection:
-    """The work on one namespace. `room` is what remains of _MEMORY."""
+    """The work on one namespace.
+
+    Attributes:
+        room: What remains of _MEMORY.
+        owners: UID -> the UID of its owner, also for the objects that are not saved.
+        pods: UID -> the names of its claims, for the lasting pods.
+    """
 
     room: int
     items: list[Json] = field(default_factory=list)
     gaps: list[str] = field(default_factory=list)
+    states: dict[str, State] = field(default_factory=dict)
+    owners: dict[str, str] = field(default_factory=dict)
+    pods: dict[str, list[str]] = field(default_factory=dict)
+
+    def note_owner(self, item: Json) -> None:
+        if owner := controller_of(item) or custom_owner(item):
+            self.owners[item["metadata"]["uid"]] = owner["uid"]
+            if (item["apiVersion"], item["kind"]) == ("v1", "Pod") and is_lasting(item):
+                sources = [volume.get("persistentVolumeClaim") for volume in item["spec"].get("volumes", ())]
+                self.pods[item["metadata"]["uid"]] = [source["claimName"] for source in sources if source]
+
+    def states_with_pods(self) -> dict[str, State]:
+        states = dict(self.states)
+        for uid, names in self.pods.items():
+            owner = uid
+            for _ in range(MAX_OWNERS):
+                owner = self.owners.get(owner, owner)
+            if owner in states:
+                states[owner] = replace(states[owner], has_pods=True, claims=sorted({*states[owner].claims, *names}))
+        return states
 
     def add(self, item: Json) -> None:
         if _depth(item) > _DEPTH:
@@ -75,6 +102,9 @@ class _Collection:
         saved = saved_form(item)
         self.room = self.room_after(json.dumps(saved))
         self.items.append(saved)
+        if state := _state_of(item):
+            self.room = self.room_after(json.dumps(vars(state)))
+            self.states[item["metadata"]["uid"]] = state
 
     def room_after(self, text: str) -> int:
         """Return the room that parsing a JSON text would leave, or raise AgentError."""
@@ -118,7 +148,8 @@ class Collector:
             self._add_volumes(collection, namespace)
         # The same object can be both a definition and a part of a release.
         unique = {_identity(item): item for item in collection.items}
-        return Objects([unique[key] for key in sorted(unique)], tuple(sorted(collection.gaps)))
+        items = [unique[key] for key in sorted(unique)]
+        return Objects(items, tuple(sorted(collection.gaps)), states=collection.states_with_pods())
 
     @contextmanager
     def _noting_gap(self, collection: _Collection, name: str) -> Iterator[None]:
@@ -129,6 +160,8 @@ class Collector:
             yield
         except (AgentError, OSError, RecursionError) as error:
             self._api.call("GET", f"{_NAMESPACES}/default")  # raises if the fault is not that of one kind
+            for item in collection.items[count:]:
+                collection.states.pop(item["metadata"]["uid"], None)
             del collection.items[count:]
             collection.room = room
             collection.gaps.append(f"the {name} are missing: {printable(str(error), 200)}")
@@ -142,8 +175,10 @@ class Collector:
         else:
             items = self._of_releases(resource, namespace)
         try:
-            for item in filter(_is_needed, items):
-                collection.add(item)
+            for item in items:
+                collection.note_owner(item)
+                if _is_needed(item):
+                    collection.add(item)
         except TimeoutError:
             self._silent.add(resource)
             self._api.call("GET", resource.path(_QUIET if resource.is_namespaced else ""), query={"limit": "1"})
@@ -235,6 +270,26 @@ def _has_finished(item: Json) -> bool:
         conditions = item.get("status", {}).get("conditions") or ()
         return any(entry["type"] in ("Complete", "Failed") and entry["status"] == "True" for entry in conditions)
     return (item["apiVersion"], item["kind"]) == ("v1", "Pod") and not claims.is_active(item)
+
+
+def is_custom(item: Json) -> bool:
+    """Return whether an object is a custom resource, except those of Kubernetes' own projects."""
+    group: str = item["apiVersion"].rpartition("/")[0]
+    return "." in group and not group.endswith(".k8s.io")
+
+
+def is_lasting(pod: Json) -> bool:
+    """Return whether a pod is meant to keep running."""
+    is_deleted = "deletionTimestamp" in pod["metadata"]
+    return pod["spec"].get("restartPolicy") == "Always" and claims.is_active(pod) and not is_deleted
+
+
+def _state_of(item: Json) -> State | None:
+    if (item["apiVersion"], item["kind"]) == ("v1", "Service"):
+        return State(allocated=item["spec"])
+    if is_custom(item):
+        return State(item["status"] if isinstance(item.get("status"), dict) else {})
+    return None
 
 
 def saved_form(item: Json) -> Json:

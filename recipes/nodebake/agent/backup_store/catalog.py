@@ -15,7 +15,7 @@ from nodebake.protocol.types import Json
 from ..etcd import backup_target
 from ..host.log import printable
 from ..host.system import System
-from .index import Contents, Entry, Moment
+from .index import Contents, Entry, Index, Instant, Moment
 from .repository import VOLUME, Copy, Repository, RepositoryError, Taken, digest_in, last_good, tags_of
 
 DAMAGED = "damage at the backup target has destroyed parts of this copy"
@@ -33,6 +33,7 @@ class Catalog:
         problems: One line for each part that cannot be read.
         doubtful: The repositories whose contents may be older than something that cannot be read.
         target: Index.id.
+        instants: Moment.run -> Moment.instant.
     """
 
     repositories: list[Repository] = field(default_factory=list)
@@ -40,6 +41,7 @@ class Catalog:
     problems: list[str] = field(default_factory=list)
     doubtful: list[Repository] = field(default_factory=list)
     target: str = ""
+    instants: dict[int, Instant] = field(default_factory=dict)
 
     def last_good_copies(self) -> list[Copy]:
         """Return the result of last_good() for each claim, sorted by name."""
@@ -56,7 +58,7 @@ def opened(system: System) -> Iterator[Catalog]:
 
 def read(contents: Contents) -> Catalog:
     """Return the catalog. Raise AgentError only if the target itself cannot be used."""
-    catalog = Catalog(target=contents.index.id)
+    catalog = Catalog(target=contents.index.id, instants=instants(contents.index))
     copies = listed_copies(contents)
     unread_ids: set[str] = set()
     moments, errors = recovered(contents)
@@ -88,6 +90,11 @@ def read(contents: Contents) -> Catalog:
         catalog.problems += newest
         catalog.doubtful = [*catalog.repositories, *last_copies]
     return catalog
+
+
+def instants(index: Index) -> dict[int, Instant]:
+    """Return Moment.run -> Moment.instant."""
+    return {moment.run: moment.instant for moment in index.moments}
 
 
 def listed_copies(contents: Contents, namespace: str | None = None) -> list[Copy]:

@@ -10,13 +10,14 @@ import hmac
 import json
 import logging
 import tempfile
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.typed_json import Reader
 from nodebake.protocol.types import Json
 
 from ..etcd.backup_target import Target
@@ -30,6 +31,26 @@ _ENDING = ".json.gz.age"
 
 
 @dataclass(frozen=True)
+class State:
+    """The facts about an object that its manifest lacks. Version 0.5.0 would apply them if they were in the object.
+
+    Attributes:
+        status: The status of a custom resource.
+        has_pods: A custom resource has lasting pods, directly or through other objects.
+        claims: The names of the claims that those pods use.
+        allocated: The spec of a Service, with its addresses and node ports.
+    """
+
+    status: Json = field(default_factory=dict)
+    has_pods: bool = False
+    claims: list[str] = field(default_factory=list)
+    allocated: Json = field(default_factory=dict)
+
+
+_STATES = Reader(dict[str, State], "the saved objects", "Use another copy")
+
+
+@dataclass(frozen=True)
 class Objects:
     """The objects of one namespace.
 
@@ -37,18 +58,26 @@ class Objects:
         items: The objects, without the fields that the cluster has generated, but with their UIDs and owners.
         gaps: One text for each kind of object that is missing from `items`, with the reason.
         has_retired_key: load() has opened them with an earlier key, which a thief may have too.
+        states: UID -> the state, for Services and custom resources. Version 0.5.0 has saved none.
     """
 
     items: Sequence[Json]
     gaps: Sequence[str] = ()
     has_retired_key: bool = False
+    states: Mapping[str, State] = field(default_factory=dict)
 
 
 def save(target: Target, objects: Objects) -> str:
     """Upload objects unless the target has an intact file with them. Return the file's name, or raise AgentError."""
     key = _keys(target.system)[0]
-    document = {"apiVersion": "v1", "kind": "List", "items": objects.items, "gaps": objects.gaps}
-    content = json.dumps(document, sort_keys=True, separators=(",", ":")).encode()
+    document = {
+        "apiVersion": "v1",
+        "kind": "List",
+        "items": objects.items,
+        "gaps": objects.gaps,
+        "states": objects.states,
+    }
+    content = json.dumps(document, default=vars, sort_keys=True, separators=(",", ":")).encode()
     name = _name(key, content)
     with tempfile.TemporaryDirectory() as folder:
         if stored := target.download_if_present(f"{_FOLDER}/{name}", Path(folder)):
@@ -70,7 +99,8 @@ def load(target: Target, name: str) -> Objects:
         content = _open(target.system, file)
     document = json.loads(content)
     has_retired_key = file.name != _name(_keys(target.system)[0], content)
-    return Objects(document["items"], tuple(document["gaps"]), has_retired_key)
+    states = _STATES.convert(document.get("states", {}))
+    return Objects(document["items"], tuple(document["gaps"]), has_retired_key, states)
 
 
 def delete_except(target: Target, names: Collection[str]) -> None:

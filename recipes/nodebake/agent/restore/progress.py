@@ -26,10 +26,12 @@ class Progress:
     Attributes:
         backup: The confirmed backup of etcd, as `nodebake backup list` names it.
         abandoned: ID of an etcd cluster that the restore ends -> UID of its namespace kube-system, or "".
+        begun: The namespaces whose claims are getting their copies. Data in place may then be such a copy.
     """
 
     backup: str
     abandoned: dict[str, str] = field(default_factory=dict)
+    begun: list[str] = field(default_factory=list)
 
     @classmethod
     def load(cls, system: System) -> Progress | None:

@@ -138,7 +138,7 @@ def _agree(
         raise AgentError("the plan was not confirmed", "Nothing was changed. Answer y, or add --yes")
     print(f"If this command is interrupted, continue with: {options.again}")
     interim.remember(system, written)
-    return Progress(backup.name, dict.fromkeys(ended, "") | abandoned)
+    return Progress(backup.name, dict.fromkeys(ended, "") | abandoned, earlier.begun if earlier else [])
 
 
 def _install_generation(system: System, index: Index, progress: Progress) -> None:
@@ -183,7 +183,7 @@ def _restore_applications(
             nodes.bring_back(system, api, list(filter(None, progress.abandoned.values())), options.absent)
         if not _report("back up etcd", partial(_back_up_etcd, system)):
             failed.append("a new backup of etcd")
-        claims = _restore_claims(api, found, progress, options)
+        claims = _restore_claims(system, api, found, progress, options)
         _set_interim_data_aside(system, api, options)
     missing = [claim.name for claim in claims if claim.fate == Fate.MISSING]
     if failed or missing:
@@ -197,11 +197,14 @@ def _restore_applications(
     return claims
 
 
-def _restore_claims(api: Api, found: catalog.Catalog, progress: Progress, options: Options) -> list[Outcome]:
+def _restore_claims(
+    system: System, api: Api, found: catalog.Catalog, progress: Progress, options: Options
+) -> list[Outcome]:
     """Print and return an outcome for each claim of the cluster, and for those that only the target knows."""
     bound = {claim.name: claim for claim in bound_claims.read(api, True)}
     needed = [copy for copy in found.last_good_copies() if copy.name in bound and copy.name not in options.omitted]
-    claims = SiteClaims(api, found, options.omitted, choice.are_trusted(needed), options.again)
+    times = site_claims.Times(system, progress, list(bound.values()))
+    claims = SiteClaims(api, found, options.omitted, choice.are_trusted(needed), options.again, times)
     outcomes = []
     for name, claim in bound.items():
         failure = Outcome(name, Fate.MISSING, f"of this error. To choose other data, run: sudo nodebake restore {name}")

@@ -66,7 +66,11 @@ def peek(system: System, volume: LocalVolume, paths: Iterable[str]) -> dict[str,
     beginnings = {}
     for path in paths:
         file = top / path
-        with suppress(FileNotFoundError, NotADirectoryError), pinned(file.parent) as place, scan.opened(place) as parent:
+        with (
+            suppress(FileNotFoundError, NotADirectoryError),
+            pinned(file.parent) as place,
+            scan.opened(place) as parent,
+        ):
             if (descriptor := scan.open_entry(parent, file.name, stat.S_IFREG)) is not None:
                 with os.fdopen(descriptor, "rb") as opened:
                     beginnings[path] = opened.read(64).hex()

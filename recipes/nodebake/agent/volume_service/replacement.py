@@ -81,7 +81,9 @@ def set_clone_aside(system: System, volume: LocalVolume) -> calls.Replaced:
     set_aside.remember(system, volume.path)
     with directory.locked(patience_s=LOCK_S), ExitStack() as stack:
         _wait_until_unmounted(system, directory, volume.name)
-        clone = Clone(directory.content, directory.excluded, stack.enter_context(clone_space.reserved(directory)), stack)
+        clone = Clone(
+            directory.content, directory.excluded, stack.enter_context(clone_space.reserved(directory)), stack
+        )
         next_check = 0.0
 
         def require_room() -> None:

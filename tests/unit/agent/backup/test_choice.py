@@ -6,7 +6,8 @@ from datetime import timedelta
 
 import pytest
 
-from nodebake.agent.backup import downtime
+from nodebake.agent.backup import downtime, restore
+from nodebake.agent.backup_store.index import Instant
 from nodebake.agent.cli import restore_claim
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.updates.rollout import RolloutState
@@ -148,3 +149,63 @@ def test_only_a_namespace_waits_for_the_last_machine_of_a_paused_update(site, ki
     with pytest.raises(AgentError, match="is running") if kind == "namespace" else nullcontext():
         site.restore(kind)
     assert site.is_untouched == (kind == "namespace")
+
+
+@pytest.mark.parametrize("kind", ["namespace", "site"])
+@pytest.mark.parametrize("instant", Instant)
+def test_claims_from_several_instants_need_more_than_yes(tmp_path, monkeypatch, capsys, kind, instant):
+    site = Site(tmp_path, monkeypatch, ["db", "files"])
+    site.mark(instant)
+    if instant == Instant.SEVERAL:
+        with pytest.raises(AgentError, match="data from different times"):
+            site.restore(kind)
+        assert site.is_untouched
+        site.answer("y\n")
+    site.restore(kind)
+    assert len(site.filled) == 2
+    assert ("from one instant" in capsys.readouterr().out.lower()) == (instant != Instant.ONE)
+
+
+@each_kind
+def test_a_single_claim_is_from_one_instant(site, kind):
+    site.mark(Instant.SEVERAL)
+    site.restore(kind)
+    assert site.filled
+
+
+@pytest.mark.parametrize("has_survived", [True, False])
+def test_a_site_mixes_no_times_unasked(tmp_path, monkeypatch, has_survived):
+    site = Site(tmp_path, monkeypatch, ["db", "files"])
+    site.mark(Instant.ONE)
+    if has_survived:
+        site.surviving = {"files"}
+    else:
+        site.found.copies[1] = replace(site.found.copies[1], run=2)
+    with pytest.raises(AgentError, match="sudo nodebake restore namespace shop"):
+        site.restore("site")
+    assert site.is_untouched
+
+
+def test_a_repeated_restore_of_a_site_does_not_take_its_own_copies_for_surviving_data(tmp_path, monkeypatch):
+    site = Site(tmp_path, monkeypatch, ["db", "files"])
+    site.usable_bytes = 150 * MB
+    with pytest.raises(AgentError, match="too full"):
+        site.restore("site")
+    site.usable_bytes = 150 * MB
+    with pytest.raises(AgentError, match="db: its data is in place"):
+        site.restore("site")
+    assert len(site.filled) == 2
+
+
+def test_one_of_an_operators_claims_goes_back_only_if_its_copy_is_named(tmp_path, monkeypatch):
+    site = Site(tmp_path, monkeypatch, ["db", "files"])
+    owner = {"apiVersion": "example.com/v1", "kind": "Database", "name": "a", "uid": "1"}
+    for claim in site.api.items("/api/v1/namespaces/shop/persistentvolumeclaims"):
+        site.api.objects[restore.claim_path(f"shop/{claim['metadata']['name']}")]["metadata"]["ownerReferences"] = [
+            owner
+        ]
+    with pytest.raises(AgentError, match=r"(?s)other claims of the Database a.*add: --copy db"):
+        site.restore("claim")
+    assert site.is_untouched
+    restore_claim.restore("shop/db", "db", "", None, empty=False, dry_run=False, yes=True)
+    assert site.filled

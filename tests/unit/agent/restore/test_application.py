@@ -2,6 +2,7 @@
 
 import pytest
 
+from nodebake.agent.backup_store.objects import State
 from nodebake.agent.controller.inventory import title
 from nodebake.agent.restore.application import kinds, writer
 from nodebake.agent.restore.application.access import Evidence
@@ -67,3 +68,23 @@ def test_a_change_is_undone_without_touching_what_the_cluster_has_generated():
     live = item("v1", "Service", spec={"selector": {"app": "db", "new": "x"}, "clusterIP": "10.0.0.9"}, status={})
     live["metadata"] |= {"uid": "2", "finalizers": ["example.com/cleanup"]}
     assert writer.difference(live, saved) == {"spec": {"selector": {"new": None}}}
+
+
+COMPLETE = {"conditions": [{"type": "Complete", "status": "True"}]}
+
+
+@pytest.mark.parametrize(
+    ("kind", "spec", "state", "is_left_out"),
+    [
+        ("SqlJob", {}, State(COMPLETE), True),
+        ("SqlJob", {}, State({"conditions": [{"type": "Complete", "status": "False"}]}), False),
+        ("Backup", {}, State({"state": "Succeeded"}), True),
+        ("Backup", {"schedule": {"cron": "@daily"}}, State(COMPLETE), False),
+        ("PerconaXtraDBClusterRestore", {}, State(), True),  # version 0.5.0 has saved no status
+        ("Database", {}, State({"phase": "Completed"}, has_pods=True), False),
+        ("Database", {}, State({"phase": "Failed"}), False),
+        ("Database", [], State({"phase": {}, "conditions": [1]}), False),
+    ],
+)
+def test_a_request_that_has_finished_is_told_from_a_lasting_resource(kind, spec, state, is_left_out):
+    assert kinds.is_finished_request(item("example.com/v1", kind, spec=spec), state) == is_left_out

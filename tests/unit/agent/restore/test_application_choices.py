@@ -8,7 +8,7 @@ import pytest
 
 from nodebake.agent.backup import choice
 from nodebake.agent.backup.namespace_restores import Progress
-from nodebake.agent.backup_store.index import Moment
+from nodebake.agent.backup_store.index import Instant, Moment
 from nodebake.agent.backup_store.objects import Objects
 from nodebake.agent.controller.inventory import title
 from nodebake.agent.restore.application import data, main, moments, plan, pods, work
@@ -76,7 +76,7 @@ def test_a_repetition_does_not_mix_the_moment_with_newer_data(monkeypatch, fille
     monkeypatch.setattr(plan.restore, "inspect", lambda *_: Mock(restored=restored))
     begun = Progress("target", 1, taken={"shop/db": "deleted-1"}, filled=filled)
     with pytest.raises(AgentError, match="cannot add --keep-data") if is_refused else nullcontext():
-        assert plan._resumed(Mock(), begun, plan.Options("shop", keeps_data=True)).keeps_data
+        plan._require_same_time(Mock(), begun, plan.Options("shop", keeps_data=True))
 
 
 def test_the_plan_names_a_newer_copy_than_that_of_the_moment(monkeypatch):
@@ -84,7 +84,7 @@ def test_the_plan_names_a_newer_copy_than_that_of_the_moment(monkeypatch):
     monkeypatch.setattr(data, "get_object", lambda *_: {})
     for copy, has_newer in zip(copies, (True, False), strict=True):
         saved = moments.Saved(Moment(copy.run, "shop", 0), {}, (), {"shop/db": copy})
-        claim = data._Claim(Mock(), saved, claim_of("a"), copies, Progress("target", copy.run))
+        claim = data._Claim(Mock(), saved, claim_of("a"), copies, Progress("target", copy.run), ())
         assert claim._with_copy(data.Step({}), choice.Remains()).has_newer == has_newer
 
 
@@ -163,3 +163,22 @@ def test_a_moment_with_a_retired_key_needs_more_than_yes(monkeypatch, answer):
     monkeypatch.setattr(choice, "require_no_update", Mock())
     with nullcontext() if answer else pytest.raises(AgentError, match="retired key"):
         main._confirm(Mock(), Mock(saved=saved, steps=[], changes=Mock(doubtful=[])), yes=True)
+
+
+@pytest.mark.parametrize(
+    ("other", "instant"),
+    [
+        ("deleted-20200101T120900Z-b", Instant.ONE),
+        ("deleted-20200101T121100Z-b", Instant.SEVERAL),
+        (None, Instant.SEVERAL),
+    ],
+)
+def test_claims_that_were_deleted_at_different_times_are_not_from_one_instant(other, instant):
+    steps = [data.Step({}, deleted=deleted, is_kept=True) for deleted in ("deleted-20200101T120000Z-a", other)]
+    assert data.instant_of(steps, {}) == instant
+
+
+def test_the_list_says_which_moments_are_from_one_instant():
+    saved = [Moment(1, "shop", 0, objects="a", entries=[Mock(), Mock()], instant=instant) for instant in Instant]
+    [table] = moments.listing(Mock(moments=saved))
+    assert ["not one instant" in line for line in table.splitlines()[1:]] == [False, True, True, True]

@@ -538,3 +538,28 @@ def test_a_kill_at_any_step_loses_nothing_and_shows_no_mixture(volume: Volume, s
         assert OLD in kept and NEW in kept
         assert all(data in (OLD, NEW) for data in kept)
     assert fatal_step >= 5
+
+
+def test_the_clone_of_a_held_volume_outlives_later_changes_and_can_return(volume: Volume) -> None:
+    volume.replace(OLD)
+    volume.run(holds.hold)
+    local = LocalVolume("pv", "", PATH, LONG_AGO)
+    (volume.directory.content / "link").symlink_to("db")
+    assert holds.peek(volume.system, local, ["db/table", "link/table", "link", "db", "no/file"]) == {
+        "db/table": "6f6c64"
+    }
+    [clone] = replacement.set_clone_aside(volume.system, local).replaced
+    assert volume.seen_by_a_pod() is None
+    volume.run(holds.release)
+    volume.fill(NEW)
+    volume.replace(None, earlier=Path(clone).name)
+    assert volume.seen_by_a_pod() == OLD
+
+
+def test_a_clone_without_room_leaves_nothing_behind(volume: Volume) -> None:
+    volume.replace(OLD)
+    volume.run(holds.hold)
+    volume.monkeypatch.setattr(replacement.headroom, "is_short", lambda *_: True)
+    with pytest.raises(AgentError, match="no room"):
+        volume.run(replacement.set_clone_aside)
+    assert not volume.inspect()["replaced"] and not (volume.directory.work / "clone").exists()

@@ -26,7 +26,7 @@ from ...controller.objects.data_objects import RBAC, DataObjects, api_group
 from ...controller.objects.server_side_apply import ServerSideApply, revision_of
 from ...host.log import abbreviate
 from ...kube.client import Api
-from . import kinds, writer
+from . import kinds, services, writer
 from .access import Evidence, grant_of
 from .kinds import Stage, kind_of
 from .moments import Saved
@@ -85,6 +85,8 @@ class Changes:
                 self.notes.append(f"left out, as you have asked: {title(item)}")
             elif kinds.must_not_run_again(item) or (keeps_data and kind_of(item) == "Job.batch"):
                 self.notes.append(f"not run again: {title(item)}")
+            elif kinds.is_finished_request(item, saved.state_of(item)) and not saved.claims_of(item):
+                self.notes.append(f"left out, because its operator would carry out the request again: {title(item)}")
             elif not saved_releases.is_record(item) and not kinds.is_helper(item):
                 self._add(item, evidence)
         if namespace:
@@ -123,11 +125,14 @@ class Changes:
             return
         if live and kind_of(item) == "StatefulSet.apps":
             item = self._keeping_claims(item, live)
-        self.items.append(item)
         if not live:
             self.created.append(name)
         elif fields := list(writer.fields_of(writer.difference(live, item))):
             self.changed[name] = fields
+        if allocated := self._saved.state_of(item).allocated:
+            item, losses = services.with_allocations(item, allocated, self._holders, is_new=not live)
+            self.notes += losses
+        self.items.append(item)
         if evidence.is_doubtful(item, live):
             self.doubtful.append(item)
 
@@ -194,6 +199,10 @@ class Changes:
                 self.removed.append(item)
             else:
                 self.newer.append(name)
+
+    @cached_property
+    def _holders(self) -> dict[str, str]:
+        return services.holders(self._client.api)
 
     @cached_property
     def _data(self) -> DataObjects:

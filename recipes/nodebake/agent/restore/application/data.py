@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+import time
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from datetime import datetime
+from functools import cached_property
 
 from nodebake.protocol.backups import claims
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.kubernetes.workloads import custom_owner
 from nodebake.protocol.types import Json
 
 from ...backup import choice, node_launcher, restore, set_aside_data
@@ -16,15 +20,19 @@ from ...backup.namespace_restores import Progress
 from ...backup.restore import VolumeState
 from ...backup.set_aside_data import Kept
 from ...backup_store import series
+from ...backup_store.index import Instant
 from ...backup_store.repository import Copy, last_good
+from ...controller.inventory import title
 from ...host.log import printable
 from ...kube.as_node import is_ready
 from ...kube.client import Api, get_object
 from ...kube.resources import NODES, VOLUMES
 from ...volumes.directory import LocalVolume
+from . import pods, postgres
 from .moments import Saved
 
 _PROVISIONED = "pv.kubernetes.io/provisioned-by"
+_TOGETHER_S = 600  # the claims of a deleted application are set aside within this time
 
 
 @dataclass(frozen=True)
@@ -41,6 +49,10 @@ class Step:
         has_newer: The copy replaces newer data.
         is_deleting: Pods delay the claim's deletion. Only afterwards is there a plan for its data.
         state: The local volume of the present claim, or None.
+        is_kept: The claim gets its newest data, and no copy.
+        needs_clone: Pods are about to start on that data, and their operator may discard a part of it.
+        is_opted_out: The backup leaves the claim out, so its data belongs to no moment.
+        is_omitted: The claim is not created. Its operator replaces a missing replica, but not an empty one.
     """
 
     item: Json
@@ -52,6 +64,15 @@ class Step:
     has_newer: bool = False
     is_deleting: bool = False
     state: VolumeState | None = None
+    is_kept: bool = False
+    needs_clone: bool = False
+    is_opted_out: bool = False
+    is_omitted: bool = False
+
+    @property
+    def is_held(self) -> bool:
+        """True if the claim's pods have to wait."""
+        return bool(self.sources) or self.needs_clone
 
     @property
     def name(self) -> str:
@@ -74,16 +95,59 @@ def plan(api: Api, saved: Saved, copies: Sequence[Copy], progress: Progress, cre
         progress: The operator's choices, and what an earlier attempt has done.
         created: The titles of the other objects that the restore creates.
     """
-    steps = [_Claim(api, saved, item, copies, progress).step(created) for item in saved.claims]
+    planners = [_Claim(api, saved, item, copies, progress, created) for item in saved.claims]
+    steps = [planner.step(planners) for planner in planners]
+    kept = [step.name for step in steps if step.is_kept and not step.is_opted_out]
+    choice.require_no_mix(_copies_of(steps), kept)
+    _require_no_newer_peers(api, saved.moment.namespace, steps)
     chosen = [choice.Choice(step.name, source, step.state) for step in steps for source in step.sources]
     choice.check(api, Owner.NAMESPACE, chosen)
     return steps
 
 
+def instant_of(steps: Sequence[Step], instants: Mapping[int, Instant]) -> Instant:
+    """Return how the data that the claims get is related in time. `instants` is Catalog.instants."""
+    kept = [step for step in steps if step.is_kept and not step.is_opted_out]
+    if not kept:
+        return choice.instant_of(_copies_of(steps), instants)
+    times = [_time_of(step.deleted) if step.deleted else time.time() for step in kept]
+    return Instant.SEVERAL if max(times) - min(times) > _TOGETHER_S else Instant.ONE
+
+
+def _copies_of(steps: Sequence[Step]) -> list[Copy]:
+    return [step.copy for step in steps if step.copy and not step.is_opted_out]
+
+
+def _time_of(deleted: Kept | str) -> float:
+    """Return when a node has set data aside, by that node's clock."""
+    try:
+        return datetime.fromisoformat(restore.name_of(deleted).split("-")[1][:16]).timestamp()
+    except ValueError:  # a node can report any digits
+        return 0
+
+
+def _require_no_newer_peers(api: Api, namespace: str, steps: Sequence[Step]) -> None:
+    """Refuse copies for an operator's claims if that operator has added another claim, which keeps its newer data."""
+    names = {step.name for step in steps}
+    owners = {_owner_of(step.item) for step in steps if step.copy} - {""}
+    for claim in api.items(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims"):
+        if (resource := _owner_of(claim)) in owners and claims.name_of(claim) not in names:
+            problem = f"the {resource} has the claim {claims.name_of(claim)}, which is newer than the moment"
+            remedy = f"Nothing was changed. To use the newest data, add: --keep-data\n  Or delete the {resource} first"
+            raise choice.Refusal(problem, remedy)
+
+
+def _owner_of(claim: Json) -> str:
+    owner = custom_owner(claim)
+    return printable(f"{owner['kind']} {owner['name']}", 400) if owner else ""
+
+
 class _Claim:
     """Plans one claim."""
 
-    def __init__(self, api: Api, saved: Saved, item: Json, copies: Sequence[Copy], progress: Progress) -> None:
+    def __init__(
+        self, api: Api, saved: Saved, item: Json, copies: Sequence[Copy], progress: Progress, created: Collection[str]
+    ) -> None:
         self._api = api
         self._item = item
         self._progress = progress
@@ -97,24 +161,26 @@ class _Claim:
         self._copies = [copy for copy in copies if copy.name == self._name and {copy.uid, copy.continues} & self._uids]
         self._uids |= {copy.uid for copy in self._copies}
         self._live = get_object(api, restore.claim_path(self._name))
+        self._volume = self._retained_volume(created)
+        self._is_filled = bool(self._live) and progress.filled.get(self._name) == self._live["metadata"]["uid"]
 
-    def step(self, created: Collection[str]) -> Step:
-        volume = self._retained_volume(created)
-        step = Step(self._manifest(volume), volume=volume)
-        if self._live and self._progress.filled.get(self._name) == self._live["metadata"]["uid"]:
-            return replace(step, lines=["has its data already"])
+    def step(self, planners: Sequence[_Claim]) -> Step:
+        volume = self._volume
+        is_opted_out = claims.annotations_of(self._item).get(claims.ENABLED) == "false"
+        step = Step(self._manifest(volume), volume=volume, is_opted_out=is_opted_out)
+        if self._is_filled:
+            return replace(step, lines=["has its data already"], is_kept=self._name in self._progress.kept)
         if self._name in self._progress.without:
-            return replace(step, lines=[f"left out, as you have asked. It {self._fate(volume)}"])
+            return self._without_data(step, "left out, as you have asked")
         if not self._saved_volume:
-            return replace(step, lines=[f"had no volume. It {self._fate(volume)}"])
+            return self._without_data(step, "had no volume")
         is_static = _PROVISIONED not in claims.annotations_of(self._saved_volume)
         if is_static and not volume and not restore.is_bound(self._live):
             name = self._saved_volume["metadata"]["name"]
             problem = f"the volume {name} of the claim {self._name} is gone, or belongs to another claim"
             without = f"To go on without this claim's data, add: --without {self._name}"
             raise AgentError(problem, f"Create that PersistentVolume again. {without}")
-        facts = self._facts(volume)
-        is_opted_out = claims.annotations_of(self._item).get(claims.ENABLED) == "false"
+        facts = self._as_replica(planners) if postgres.cluster_of(self._item) else self._facts
         saved = choice.SavedClaim(
             name=self._name,
             copy=self._copy,
@@ -127,18 +193,53 @@ class _Claim:
         step = self._with_newest(step, facts) if saved.wants_newest else self._with_copy(step, facts)
         is_deleting = "deletionTimestamp" in self._live.get("metadata", {})
         deletion = ["it is being deleted: its pods are stopped, and it is created again"] if is_deleting else []
-        return replace(step, lines=[*step.lines, *deletion, *facts.remarks], is_deleting=is_deleting)
+        unused = [kept.describe() for kept in facts.candidates if kept != facts.deleted]
+        remarks = [*facts.remarks, *(f"not used, and expires: the data of a deleted claim: {text}" for text in unused)]
+        step = replace(step, lines=[*step.lines, *deletion, *remarks], is_deleting=is_deleting)
+        return self._with_clone(step) if step.is_kept and saved.is_local and not is_opted_out else step
+
+    def _with_clone(self, step: Step) -> Step:
+        users = pods.using(self._api, self._item["metadata"]["namespace"], [title(self._item)])
+        if not (step.deleted or step.is_deleting) and any(pod["status"].get("phase") == "Running" for pod in users):
+            return step
+        line = "before its pods start, a clone of that data is set aside, and never expires"
+        return replace(step, lines=[*step.lines, line], needs_clone=True)
+
+    def _as_replica(self, planners: Sequence[_Claim]) -> Remains:
+        """Follow a replica that its operator has replaced. The new claim has the same name, and may be the primary."""
+        cluster = postgres.cluster_of(self._item)
+        if postgres.cluster_of(self._live) == cluster and self._facts.state and not self._facts.state.is_lost:
+            return self._facts if self._is_begun else replace(self._facts, is_in_place=True, deleted=None)
+        peers = [peer for peer in planners if postgres.cluster_of(peer._item) == cluster]
+        ends = [_time_of(deleted) for peer in peers if (deleted := peer._deleted)]
+        if self._is_begun or not ends:
+            return self._facts
+        end = max(ends)
+        together = [kept for kept in self._facts.candidates if abs(_time_of(kept) - end) <= _TOGETHER_S]
+        closest = min(together, key=lambda kept: abs(_time_of(kept) - end), default=self._facts.deleted)
+        return replace(self._facts, deleted=closest)
+
+    @property
+    def _is_begun(self) -> bool:
+        return self._name in self._progress.taken or bool(self._facts.state and self._facts.state.restored)
+
+    @property
+    def _deleted(self) -> Kept | str | None:
+        """The set-aside data of the moment's series. The node of a claim that is left out may be dead."""
+        if self._name in self._progress.taken or self._name in self._progress.without or not self._saved_volume:
+            return self._progress.taken.get(self._name)
+        return self._facts.deleted
 
     def _with_newest(self, step: Step, facts: Remains) -> Step:
         if facts.is_in_place:
-            return replace(step, lines=["keeps its newest data"], series=self._series)
+            return replace(step, lines=["keeps its newest data"], series=self._series, is_kept=True)
         aside = ["its present data is set aside"] if facts.state and not facts.state.is_lost else []
         if facts.deleted:
             lines = [f"gets its newest data: {_describe(facts.deleted)}", *aside]
-            return replace(step, lines=lines, deleted=facts.deleted)
+            return replace(step, lines=lines, deleted=facts.deleted, is_kept=True)
         if step.copy:
             return replace(step, lines=[f"no node has its data, so it gets the {_describe(step.copy)}", *aside])
-        return replace(step, lines=[f"its annotation leaves it out of the backup. It {self._fate(step.volume)}"])
+        return self._without_data(step, "its annotation leaves it out of the backup")
 
     def _with_copy(self, step: Step, facts: Remains) -> Step:
         lines = [f"gets the {_describe(self._copy)}"]
@@ -158,8 +259,9 @@ class _Claim:
     def _newest_copy(self) -> Copy | None:
         return last_good([copy for copy in self._copies if copy.is_consistent], self._name) or self._copy
 
-    def _facts(self, retained: str) -> Remains:
-        facts = Remains(is_in_place=bool(retained))
+    @cached_property
+    def _facts(self) -> Remains:
+        facts = Remains(is_in_place=bool(self._volume))
         if restore.is_bound(self._live):
             volume = get_object(self._api, f"{VOLUMES}/{self._live['spec']['volumeName']}")
             facts.state = restore.inspect(self._api, self._live) if LocalVolume.of(volume) else None
@@ -187,8 +289,7 @@ class _Claim:
             doubts.append(f"{own[-1].node} is not Ready, so {own[-1].entry.name} cannot be used")
         facts.is_certain = not doubts
         facts.remarks += [f"warning: {doubt}" for doubt in doubts]
-        others = [kept for kept in deleted if kept != facts.deleted]
-        facts.remarks += [f"not used, and expires: the data of a deleted claim: {kept.describe()}" for kept in others]
+        facts.candidates = deleted
 
     def _has_stale_volume(self) -> bool:
         """Return whether a volume still counts as bound to a claim that was deleted a moment ago."""
@@ -217,10 +318,14 @@ class _Claim:
         spec = {key: value for key, value in self._item["spec"].items() if key not in gone}
         return {**self._item, "spec": spec | ({"volumeName": volume} if volume else {})}
 
-    def _fate(self, volume: str) -> str:
+    def _without_data(self, step: Step, reason: str) -> Step:
         if self._live:
-            return "stays as it is"
-        return f"gets the volume {volume} again" if volume else "is created EMPTY"
+            return replace(step, lines=[f"{reason}. It stays as it is"])
+        if step.volume:
+            return replace(step, lines=[f"{reason}. It gets the volume {step.volume} again"])
+        if custom_owner(self._item):
+            return replace(step, lines=[f"{reason}. It is left to its operator"], is_omitted=True)
+        return replace(step, lines=[f"{reason}. It is created EMPTY"])
 
 
 def _describe(source: restore.Source) -> str:

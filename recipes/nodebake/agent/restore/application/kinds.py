@@ -9,6 +9,8 @@ from nodebake.protocol.backups import claims
 from nodebake.protocol.types import Json
 
 from ...backup.claim_pods import BINDER
+from ...backup.object_collector import is_custom
+from ...backup_store.objects import State
 from ...controller.charts.stored_release import HOOK
 from ...controller.inventory import title
 from ...controller.objects.data_objects import EXTENSIONS, api_group
@@ -17,7 +19,9 @@ CLAIM = "PersistentVolumeClaim"
 DEFINITION = "CustomResourceDefinition.apiextensions.k8s.io"
 RUNS_ONCE = ("Pod", "Job.batch")
 SERVERS = ("Deployment.apps", "StatefulSet.apps", "DaemonSet.apps", "ReplicaSet.apps", "ReplicationController")
+_WEBHOOKS = tuple(f"{kind}WebhookConfiguration.admissionregistration.k8s.io" for kind in ("Mutating", "Validating"))
 WORKLOADS = (*RUNS_ONCE, *SERVERS, "CronJob.batch")
+_FINISHED = ("complete", "completed", "succeeded", "finished", "done")
 
 
 class Stage(IntEnum):
@@ -45,8 +49,7 @@ def stage_of(item: Json) -> Stage:
         return Stage.DATA
     if group in EXTENSIONS:
         return Stage.EXTENSIONS
-    is_custom = "." in group and not group.endswith(".k8s.io")
-    return Stage.WORKLOADS if kind in WORKLOADS or is_custom else Stage.SETTINGS
+    return Stage.WORKLOADS if kind in WORKLOADS or is_custom(item) else Stage.SETTINGS
 
 
 def option_for(item: Json) -> str:
@@ -59,6 +62,27 @@ def option_for(item: Json) -> str:
 def must_not_run_again(item: Json) -> bool:
     """Return True for a Job or a pod that was a hook of Helm."""
     return kind_of(item) in RUNS_ONCE and HOOK in claims.annotations_of(item)
+
+
+def is_finished_request(item: Json, state: State) -> bool:
+    """Return True for a custom resource that has asked its operator to do something once.
+
+    The operator may do that again before the status is back. An order to restore counts even without a status, because
+    it would overwrite the restored data. Whatever has pods or a schedule is no request.
+    """
+    spec = item.get("spec")
+    if not is_custom(item) or state.has_pods or (isinstance(spec, dict) and spec.get("schedule")):
+        return False
+    conditions = state.status.get("conditions")
+    entries = [entry for entry in conditions if isinstance(entry, dict)] if isinstance(conditions, list) else []
+    words = [state.status.get("phase"), state.status.get("state")]
+    words += [entry.get("type") for entry in entries if entry.get("status") == "True"]
+    return item["kind"].endswith("Restore") or any(str(word).lower() in _FINISHED for word in words)
+
+
+def has_webhooks(item: Json) -> bool:
+    """Return True for a configuration of admission webhooks."""
+    return kind_of(item) in _WEBHOOKS and bool(item.get("webhooks"))
 
 
 def is_helper(item: Json) -> bool:

@@ -7,18 +7,21 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import cached_property
 
 from nodebake.protocol.backups import claims
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.kubernetes.workloads import custom_owner
 from nodebake.protocol.tables import table
 from nodebake.protocol.types import Json
 from nodebake.protocol.updates.approvals import RELEASE
 
+from ...backup.object_collector import is_custom
 from ...backup_store import catalog, objects, series
-from ...backup_store.index import Contents, Index, Moment
+from ...backup_store.index import Contents, Index, Instant, Moment
+from ...backup_store.objects import State
 from ...backup_store.repository import Copy, last_good
 from ...controller.charts import saved_releases
 from ...controller.charts.saved_releases import SavedRelease
@@ -30,6 +33,12 @@ from . import kinds
 _SEE_LIST = "`kubectl nodebake backup list` shows the moments"
 _MAX_LINES = 10
 _MAX_REWIND_H = 48  # if an application has lacked something for longer, that may be on purpose
+_INSTANTS = {
+    Instant.ONE: "one instant",
+    Instant.COMMANDS: "not one instant (commands)",
+    Instant.SEVERAL: "not one instant",
+    Instant.UNKNOWN: "maybe not one instant",
+}
 
 
 @dataclass(frozen=True)
@@ -42,6 +51,7 @@ class Saved:
         gaps: See Objects.gaps.
         copies: NAMESPACE/CLAIM -> the copy, if its snapshot exists.
         has_retired_key: Only a retired key opens the objects.
+        states: See Objects.states.
     """
 
     moment: Moment
@@ -49,6 +59,19 @@ class Saved:
     gaps: Sequence[str]
     copies: Mapping[str, Copy]
     has_retired_key: bool = False
+    states: Mapping[str, State] = field(default_factory=dict)
+
+    def state_of(self, item: Json) -> State:
+        """Return an object's state. Without a saved one, a custom resource is taken to use the claims that it owns."""
+        uid = item["metadata"].get("uid", "")
+        if uid in self.states or not is_custom(item):
+            return self.states.get(uid, State())
+        names = [claim["metadata"]["name"] for claim in self.claims_of(item)]
+        return State(has_pods=bool(names), claims=names)
+
+    def claims_of(self, item: Json) -> list[Json]:
+        """Return the claims that a custom resource owns."""
+        return [claim for claim in self.claims if custom_owner(claim).get("uid") == item["metadata"].get("uid", "")]
 
     @cached_property
     def releases(self) -> list[SavedRelease]:
@@ -60,7 +83,7 @@ class Saved:
         """The titles of the objects and of the releases."""
         return {*self.items, *(f"{RELEASE}{self.moment.namespace}/{release.name}" for release in self.releases)}
 
-    @property
+    @cached_property
     def claims(self) -> list[Json]:
         """The PersistentVolumeClaims."""
         return [item for item in self.items.values() if kinds.kind_of(item) == kinds.CLAIM]
@@ -93,7 +116,8 @@ class History:
         """Download the objects of a moment."""
         stored = objects.load(self._contents.target, moment.objects)
         copies = {copy.name: copy for copy in self.copies if copy.run == moment.run}
-        return Saved(moment, {title(item): item for item in stored.items}, stored.gaps, copies, stored.has_retired_key)
+        items = {title(item): item for item in stored.items}
+        return Saved(moment, items, stored.gaps, copies, stored.has_retired_key, stored.states)
 
     def named(self, number: str) -> Saved:
         """Return the moment with the number that an operator has typed."""
@@ -226,7 +250,8 @@ def _time_of(moment: Moment) -> str:
 
 def _remarks(moment: Moment) -> str:
     update = "" if moment.before is None else f", before generation {moment.before}"
-    return f"{'whole' if moment.is_whole else 'not whole'}{update}"
+    instant = f", {_INSTANTS[moment.instant]}" if len(moment.entries) > 1 else ""
+    return f"{'whole' if moment.is_whole else 'not whole'}{instant}{update}"
 
 
 def _shortened(lines: list[str]) -> list[str]:

@@ -11,10 +11,13 @@ from nodebake.protocol.updates.approvals import RELEASE
 
 from ...backup import choice, downtime, namespace_restores, restore
 from ...backup.namespace_restores import Progress
-from ...backup_store.index import Contents
+from ...backup.object_collector import is_custom
+from ...backup_store import catalog
+from ...backup_store.index import Contents, Instant
 from ...backup_store.repository import Copy
 from ...backup_store.target_status import TargetStatus
 from ...controller.charts import managed_releases, saved_releases
+from ...controller.inventory import title
 from ...controller.objects import object_record
 from ...host.log import printable
 from ...kube.client import Api, get_object
@@ -47,6 +50,7 @@ class Plan:
         remarks: Lines about the choice of the moment.
         changes: The plan for the objects.
         steps: The plan for the claims.
+        instant: Says whether the data that the claims get fits together.
     """
 
     saved: Saved
@@ -56,6 +60,7 @@ class Plan:
     remarks: Sequence[str]
     changes: Changes
     steps: Sequence[data.Step]
+    instant: Instant
 
     def lines(self, api: Api) -> Iterator[str]:
         """Yield the text for the operator. Raise AgentError if the claims' pods cannot be stopped."""
@@ -67,9 +72,11 @@ class Plan:
         yield from self.changes.lines()
         for step in self.steps:
             yield from (f"claim {step.name}: {line}" for line in step.lines)
-        yield from downtime.describe(api, [step.name for step in self.steps if step.sources and not step.is_deleting])
+        yield from downtime.describe(api, [step.name for step in self.steps if step.is_held and not step.is_deleting])
         for workload in pods.readers(api, self.saved.moment.namespace, self.progress.stale):
             yield f"restarts, because it has read a replaced Secret or ConfigMap: {workload}"
+        if self.instant in choice.TIME_WARNINGS:
+            yield f"warning: {choice.TIME_WARNINGS[self.instant]}"
         if not self.progress.filled and any(step.has_newer for step in self.steps):
             yield "To bring back only the objects, and use the NEWER data, add: --keep-data"
 
@@ -93,11 +100,13 @@ def create(api: Api, contents: Contents, options: Options) -> Plan:
     _check_omissions(saved, options.without)
     saved_releases.require_trusted(managed_releases.get(api).releases, options.namespace, saved.releases)
     progress = Progress(contents.index.id, saved.moment.run, options.keeps_data, list(options.without))
+    if earlier:
+        _require_same_time(api, earlier, options)
     is_resumed = False
     if earlier and (earlier.target, earlier.run) == (progress.target, progress.run):
         is_resumed = True
         remarks.insert(0, "finishes the restore that was begun earlier")
-        progress = _resumed(api, earlier, options)
+        progress = _resumed(earlier, options)
     changes = Changes(api, saved, history.newest(), progress.without, keeps_data=progress.keeps_data)
     if changes.obstacles:
         lines = ["Nothing was changed.", *(printable(line, 1000) for line in changes.obstacles)]
@@ -105,10 +114,18 @@ def create(api: Api, contents: Contents, options: Options) -> Plan:
     stale = [name for name, fields in changes.changed.items() if _outdates_pods(name, fields)]
     progress = replace(progress, stale=sorted({*stale, *(earlier.stale if earlier else ())}))
     steps = data.plan(api, saved, history.copies, progress, changes.created)
-    return Plan(saved, history.copies, progress, is_resumed, remarks, changes, steps)
+    # The status of a resource that has lived on stays right for as long as its claims keep their data.
+    copied = {step.item["metadata"]["name"] for step in steps if step.copy}
+    outdated = {title(item) for item in changes.items if copied.intersection(saved.state_of(item).claims)}
+    outdated |= {*changes.created, *(earlier.statuses if earlier else ())}
+    progress = replace(progress, statuses=sorted(outdated.intersection(map(title, filter(is_custom, changes.items)))))
+    instant = data.instant_of(steps, catalog.instants(contents.index))
+    if progress.filled or progress.taken:  # the operator has accepted it
+        instant = Instant.ONE
+    return Plan(saved, history.copies, progress, is_resumed, remarks, changes, steps, instant)
 
 
-def _resumed(api: Api, earlier: Progress, options: Options) -> Progress:
+def _require_same_time(api: Api, earlier: Progress, options: Options) -> None:
     """Once a claim has the moment's copy, --keep-data would give the other claims data from another time."""
     if options.keeps_data and not earlier.keeps_data and _has_replaced_data(api, earlier, options.namespace):
         remedy = (
@@ -116,6 +133,9 @@ def _resumed(api: Api, earlier: Progress, options: Options) -> Progress:
             "  The newer data stays on its node. To list it, run: kubectl nodebake free --node NAME --dry-run"
         )
         raise AgentError("cannot add --keep-data: the unfinished restore has replaced data already", remedy)
+
+
+def _resumed(earlier: Progress, options: Options) -> Progress:
     without = sorted({*earlier.without, *options.without})
     return replace(earlier, keeps_data=earlier.keeps_data or options.keeps_data, without=without)
 

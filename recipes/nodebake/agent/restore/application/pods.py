@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from http import HTTPStatus
 
 from nodebake.protocol.backups.claims import is_active
+from nodebake.protocol.errors import AgentError
 from nodebake.protocol.kubernetes import workloads
 from nodebake.protocol.types import Json
 
+from ...backup.object_collector import MAX_OWNERS, is_lasting
 from ...controller.inventory import title
 from ...controller.objects.server_side_apply import ServerSideApply
 from ...host.log import printable
@@ -87,6 +90,39 @@ def unready_with_data(api: Api, namespace: str, titles: Collection[str]) -> list
     """Return a line for each pod of these claims that is not ready. No saved object names the pods of an operator."""
     waiting = [pod for pod in _restartable(api, namespace, titles) if is_active(pod) and not workloads.is_serving(pod)]
     return [f"{title(pod)}: it is not ready" for pod in waiting]
+
+
+def unready_resources(
+    client: ServerSideApply, namespace: str, wanted: Sequence[tuple[Json, Sequence[str]]]
+) -> list[str]:
+    """Return a line for each of these custom resources that lacks a ready pod, in all or for one of its claims.
+
+    An operator may start its pods one after the other, and the saved status says that they are ready.
+    """
+    lines = []
+    owned = [(_top_owner(client, pod), pod) for pod in _pods(client.api, namespace) if wanted and is_lasting(pod)]
+    for item, claims in wanted:
+        uid = client.find(item).get("uid")
+        pods = [pod for owner, pod in owned if owner == uid]
+        used = kinds.needed_by(pods)
+        reasons = [f"its pod {pod['metadata']['name']} is not ready" for pod in pods if not workloads.is_serving(pod)]
+        reasons += [f"no pod uses {name}" for name in claims if f"{kinds.CLAIM} {namespace}/{name}" not in used]
+        if reasons or not pods:
+            lines.append(f"{title(item)}: {reasons[0] if pods else 'its operator has created no pod'}")
+    return lines
+
+
+def _top_owner(client: ServerSideApply, pod: Json) -> str:
+    """Return the UID of the last object in the chain of a pod's owners."""
+    metadata = pod["metadata"]
+    with suppress(AgentError):  # a tenant can write any reference
+        for _ in range(MAX_OWNERS):
+            owner = workloads.controller_of({"metadata": metadata}) or workloads.custom_owner({"metadata": metadata})
+            place = {"name": owner.get("name"), "namespace": pod["metadata"]["namespace"]}
+            if not owner or not (found := client.find({**owner, "metadata": place})):
+                break
+            metadata = found
+    return str(metadata["uid"])
 
 
 def _restartable(api: Api, namespace: str, titles: Collection[str]) -> list[Json]:

@@ -9,6 +9,7 @@ from dataclasses import replace
 from http import HTTPStatus
 from typing import Any
 
+from nodebake.protocol.backups.claims import name_of
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
@@ -22,7 +23,7 @@ from ...host.log import printable, short_reason
 from ...kube.as_node import is_ready
 from ...kube.client import MERGE, Api, get_object, try_call
 from ...kube.resources import NODES, VOLUMES
-from . import data, kinds, pods, writer
+from . import data, kinds, pods, postgres, writer
 from .kinds import Stage
 from .plan import Plan
 
@@ -83,9 +84,9 @@ class Work:
         """Bring back the objects and the data, and let the pods start."""
         changes = self._plan.changes
         had_data = self._progress.has_data or not self._plan.is_resumed
-        self._note(has_data=had_data and not any(step.sources or step.is_deleting for step in self._plan.steps))
+        self._note(has_data=had_data and not any(step.is_held or step.is_deleting for step in self._plan.steps))
         steps = self._after_deletions()
-        downtime.begin(self._api, [step.name for step in steps if step.sources], self._hold)
+        downtime.begin(self._api, [step.name for step in steps if step.is_held], self._hold)
         log.info("restoring the objects that pods need")
         urgent = {f"Namespace {self._namespace}", *kinds.needed_by(changes.items)}
         urgent |= {title(item) for item in changes.items if kinds.kind_of(item) in kinds.WORKLOADS}
@@ -97,7 +98,9 @@ class Work:
         for item in changes.removed:
             path = ServerSideApply(self._api).path(item)
             try_call(self._api, "DELETE", path, {"propagationPolicy": "Foreground"}, tolerated=(HTTPStatus.NOT_FOUND,))
-        self._write(changes.of_stage(Stage.WORKLOADS), urgent)
+        client = ServerSideApply(self._api)
+        webhooks = [writer.unable_to_block(client, item) for item in filter(kinds.has_webhooks, changes.items)]
+        self._write([*webhooks, *changes.of_stage(Stage.WORKLOADS)], urgent)  # some operators need their webhooks
         for line in saved_releases.adopt(self._api, self._namespace, self._plan.saved.items.values()):
             print(line)
         self._start_pods()
@@ -106,18 +109,24 @@ class Work:
     def finish(self) -> None:
         """Wait for the workloads, and write the objects that need them, such as the resources that a webhook checks."""
         items = self._plan.changes.items
+        omitted = {step.item["metadata"]["name"] for step in self._plan.steps if step.is_omitted}
+        states = [(item, self._plan.saved.state_of(item)) for item in items]
+        resources = [(item, sorted(set(state.claims) - omitted)) for item, state in states if state.has_pods]
         log.info("waiting up to %d minutes until the workloads are ready", _READY_S // 60)
 
         def unready() -> list[str]:
             self._try_pending()  # an operator may need its resources to start a pod that another workload waits for
-            lines = pods.unready(ServerSideApply(self._api), items)
+            client = ServerSideApply(self._api)
+            lines = pods.unready(client, items) + pods.unready_resources(client, self._namespace, resources)
             claims = [title(step.item) for step in self._plan.steps if step.name not in self._progress.without]
             return lines or pods.unready_with_data(self._api, self._namespace, claims)
 
         problems = wait(unready, _READY_S)
         try:
             if not problems:  # a webhook without its pods could block other applications
-                self._write(self._plan.changes.of_stage(Stage.EXTENSIONS), set(map(title, items)))
+                self._write(
+                    list(map(self._in_force, self._plan.changes.of_stage(Stage.EXTENSIONS))), set(map(title, items))
+                )
         finally:
             writer.reconnect(ServerSideApply(self._api), [*items, *(step.item for step in self._plan.steps)])
         if problems:
@@ -127,6 +136,10 @@ class Work:
                 remedy = f"All objects and the data are back. See: kubectl -n {self._namespace} get pods"
             raise AgentError("not all workloads are ready", "\n  ".join([remedy, *problems]))
         namespace_restores.write(self._api, self._namespace, None)
+
+    def _in_force(self, item: Json) -> Json:
+        was_written = kinds.has_webhooks(item) and title(item) not in self._pending
+        return writer.with_present_authorities(ServerSideApply(self._api), item) if was_written else item
 
     def _after_deletions(self) -> Sequence[data.Step]:
         """End the pods that delay the deletion of claims. Return the plan for the claims as they are afterwards."""
@@ -153,6 +166,8 @@ class Work:
 
     def _fill(self, step: data.Step) -> None:
         api = self._api
+        if step.is_omitted:
+            return
         if step.volume:
             volume = api.call("GET", f"{VOLUMES}/{step.volume}")
             present = get_object(api, restore.claim_path(step.name)).get("metadata", {}).get("uid")
@@ -171,13 +186,45 @@ class Work:
             series.record(api, claim, step.series)
         if step.deleted:
             self._note(taken={**self._progress.taken, step.name: restore.label_of(step.deleted)})
-        if step.sources:
+        if step.is_held:
             log.info("restoring the data of %s", step.name)
             downtime.begin(api, [step.name], self._hold)
         for source in step.sources:
             for line in restore.replace(api, claim, source):
                 print(line)
-        self._note(filled={**self._progress.filled, step.name: claim["metadata"]["uid"]})
+        if step.needs_clone:
+            self._clone(step, claim)
+        kept = [*self._progress.kept, step.name] if step.is_kept else self._progress.kept
+        self._note(filled={**self._progress.filled, step.name: claim["metadata"]["uid"]}, kept=kept)
+
+    def _clone(self, step: data.Step, claim: Json) -> None:
+        try:
+            print(*restore.clone(self._api, claim), sep="\n")
+        except AgentError as error:
+            remedy = (
+                f"The claim has that data. Remove the cause, and run again: {self._command}\n"
+                f"  To let its pods start on the only copy of that data, add: --without {step.name}"
+            )
+            raise AgentError(f"cannot clone the newest data of {step.name}: {error}", remedy) from error
+
+    def _put(self, client: ServerSideApply, item: Json) -> None:
+        """Write an object, and tell its operator what was done already. That operator then adopts no claims."""
+        if title(item) not in self._progress.statuses:
+            writer.put(client, item)
+            return
+        saved = self._plan.saved
+        status = saved.state_of(item).status
+        owned = list(map(name_of, saved.claims_of(item)))
+        if owned and all(step.is_omitted for step in self._plan.steps if step.name in owned):
+            status = {}  # the operator has to begin again
+        elif kinds.kind_of(item) == postgres.CLUSTER:
+            status = status | postgres.appoint_primary(self._api, owned)
+        writer.put(client, item)
+        if status:
+            writer.put_status(client, item, status)
+        if status and owned:
+            writer.reconnect(client, [item, *saved.claims_of(item)])
+        self._note(statuses=[name for name in self._progress.statuses if name != title(item)])
 
     def _start_pods(self) -> None:
         """Release all held claims, also those of an earlier attempt with another plan."""
@@ -213,7 +260,7 @@ class Work:
         client = ServerSideApply(self._api)  # a new one, which knows the kinds of new definitions
         for name, item in list(self._pending.items()):
             try:
-                writer.put(client, item)
+                self._put(client, item)
             except (AgentError, TimeoutError) as error:
                 self._reasons[name] = short_reason(error)
             else:

@@ -76,6 +76,36 @@ def put(client: ServerSideApply, saved: Json) -> None:
     return None
 
 
+def put_status(client: ServerSideApply, saved: Json, status: Json) -> None:
+    """Write the status of a custom resource. An operator may skip a generation that it seems to have seen."""
+    patch = {
+        "status": status | ({"observedGeneration": 0} if isinstance(status.get("observedGeneration"), int) else {})
+    }
+    try:
+        client.api.call("PATCH", f"{client.path(saved)}/status", patch, kind=MERGE)
+    except ApiError as error:
+        if error.status != HTTPStatus.NOT_FOUND:  # the definition has no subresource
+            raise
+        client.api.call("PATCH", client.path(saved), patch, kind=MERGE)
+
+
+def unable_to_block(client: ServerSideApply, saved: Json) -> Json:
+    """Return a configuration whose webhooks let requests pass while they are down, unless they block already."""
+    blocking = {hook["name"] for hook in find(client, saved).get("webhooks", ()) if hook["failurePolicy"] == "Fail"}
+    hooks = [hook if hook["name"] in blocking else hook | {"failurePolicy": "Ignore"} for hook in saved["webhooks"]]
+    return {**saved, "webhooks": hooks}
+
+
+def with_present_authorities(client: ServerSideApply, saved: Json) -> Json:
+    """Return a configuration with the CAs that its webhooks have now. Their operator may have just renewed them."""
+    live = {hook["name"]: hook["clientConfig"] for hook in find(client, saved).get("webhooks", ())}
+    hooks = []
+    for hook in saved["webhooks"]:
+        bundle = live.get(hook["name"], {}).get("caBundle")
+        hooks.append(hook | {"clientConfig": hook["clientConfig"] | {"caBundle": bundle}} if bundle else hook)
+    return {**saved, "webhooks": hooks}
+
+
 def reconnect(client: ServerSideApply, items: Iterable[Json]) -> None:
     """Give the new UIDs of these saved objects to their dependents, and to the record of applied objects."""
     pairs = [(item, metadata) for item in items if (metadata := client.find(item))]
