@@ -581,18 +581,21 @@ def test_a_lost_instance_gets_no_copy_beside_newer_data(database: Database) -> N
 
 
 @pytest.mark.long
-def test_a_replica_that_was_replaced_since_the_backup_can_be_the_primary(database: Database) -> None:
+@pytest.mark.parametrize("is_saved", [False, True])
+def test_a_replica_that_was_replaced_can_be_the_primary(database: Database, is_saved: bool) -> None:
     shop = database.shop
     for plural in ("persistentvolumeclaims", "pods"):
         shop.api.call("DELETE", f"{shop.path}/{plural}/db-1")
     eventually(lambda: shop.site.set_aside(shop.name), "the claim is deleted")
     database_operator.add_claim(shop.api, database.cluster, "db-1")
     eventually(lambda: database.read(["db-1"]) == [BLANK], "the replica runs")
+    if is_saved:
+        shop.back_up()
     write_instance(database.file("db-1"), "the newest orders", 3, is_primary=True)
     assert shop.run("--keep-data --dry-run").count("keeps its newest data") == 3
     shop.api.call("DELETE", shop.path)
     shop.run("--keep-data --yes", answer="")
-    database.assert_back("db-1", "the newest orders")
+    assert (database.cluster["status"]["targetPrimary"], database.read(["db-1"])) == ("db-1", ["the newest orders"])
 
 
 @pytest.mark.long

@@ -16,7 +16,7 @@ from typing import Any
 from unittest.mock import Mock, patch
 
 from nodebake.agent.backup import namespace_restores
-from nodebake.agent.backup_store import bound_claims, index, series
+from nodebake.agent.backup_store import bound_claims, index, objects, series
 from nodebake.agent.backup_store.target_status import TargetStatus
 from nodebake.agent.content import index as content_index
 from nodebake.agent.content.node_users import NodeUsers
@@ -211,6 +211,7 @@ def _volumes(system: System, api: Api) -> dict[str, Any]:
     directory = Directory(system, DIRECTORY)
     return {
         "target index": index._INDEX.parse(system.read("target index")),
+        "states of objects": objects._STATES.parse(system.read("states of objects")),
         "namespace restores": namespace_restores.read(api),
         "held by a rollback": held_claims.held(Mock(items=lambda _: [volume])),
         "held data": swap.whole_label(directory, BOUND_AT),

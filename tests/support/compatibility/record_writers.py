@@ -11,7 +11,7 @@ from typing import Any
 from unittest.mock import Mock, patch
 
 from nodebake.agent.backup import hold_owner, namespace_restores
-from nodebake.agent.backup_store import bound_claims, index, proofs, sealed, series, target_status
+from nodebake.agent.backup_store import bound_claims, index, objects, proofs, sealed, series, target_status
 from nodebake.agent.backup_store.target_status import TargetStatus
 from nodebake.agent.content import index as content_index
 from nodebake.agent.controller import inventory, inventory_configmap
@@ -209,6 +209,9 @@ class Writer:
         target.upload = lambda file, _: self._write("target index", file.read_bytes())
         with patch.object(sealed, "seal", lambda *arguments: arguments[-1]):
             index.Contents(target, Mock()).change(lambda _: self._new(index.Index, "target index"))
+        self._write(
+            "states of objects", json.dumps(self._new(dict[str, objects.State], "states of objects"), default=vars)
+        )
         progress = self._new(namespace_restores.Progress)
         namespace_restores.write(self._api, "a", progress)
         self.written["namespace restores"] = {"a": progress}

@@ -28,7 +28,7 @@ from ...controller.charts.saved_releases import SavedRelease
 from ...controller.charts.stored_release import titles_of
 from ...controller.inventory import title
 from ...host.log import abbreviate, printable
-from . import kinds
+from . import kinds, postgres
 
 _SEE_LIST = "`kubectl nodebake backup list` shows the moments"
 _MAX_LINES = 10
@@ -165,7 +165,8 @@ class History:
         """
         name = claims.name_of(claim)
         own = saved.copies.get(name)
-        if own and (rivals := series.rivals(self.copies, name)):
+        rivals = series.rivals(self.copies, name)
+        if own and rivals and not self._are_replicas(rivals, claim):
             earlier = [self._offer(rival, "an earlier claim", expected) for rival in rivals[1:]]
             return [self._offer(rivals[0], "the newest claim", expected), *earlier]
         is_blank = own.is_empty and not own.continues if own else "volumeName" not in claim["spec"]
@@ -174,6 +175,15 @@ class History:
             newest = f"For the newest claim, which is EMPTY in {describe(saved.moment)}, add: --copy {saved.moment.run}"
             return [newest, self._offer(good, "an earlier claim", expected)]
         return []
+
+    def _are_replicas(self, rivals: Sequence[Copy], claim: Json) -> bool:
+        """Return whether one Cluster has had this claim and the one before, and so has filled it from a replica."""
+        cluster = postgres.cluster_of(claim)
+        for moment in self.moments if cluster else ():
+            if moment.run == rivals[1].run:
+                with suppress(AgentError, KeyError):
+                    return postgres.cluster_of(self.load(moment).items[title(claim)]) == cluster
+        return False
 
     def _offer(self, copy: Copy, claim: str, expected: Collection[str]) -> str:
         """Return the line that says how to choose a copy's claim. A claim often outlives its release and Secrets."""
