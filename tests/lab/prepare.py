@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from tests.lab.applications import notes, nvidia, third_party
+from tests.lab.backup import plant
 from tests.lab.dependencies import dynamic_binaries
 from tests.lab.harness import rootfs
 from tests.lab.harness.scenario import Baker, Debian12, Debian13, Debian14
@@ -26,6 +27,12 @@ def _applications(folder: Path) -> None:
     for name in ("podinfo", "podcli"):
         upstream.program("podinfo", name)
     third_party.postgresql(folder)
+
+
+def _cloudnative_pg(folder: Path) -> None:
+    third_party.postgresql_15_image(folder / "postgresql.tar")
+    for version in (plant.NEW, plant.OLD):
+        upstream.cloudnative_pg(version.operator)
 
 
 def _nvidia(folder: Path) -> None:
@@ -53,6 +60,7 @@ _CACHES: dict[str, Callable[[Path], object]] = {
     "applications": _applications,
     "notes": notes.write_images,
     "cert-manager": third_party.cert_manager_images,
+    "cloudnative-pg": _cloudnative_pg,
     "prometheus-operator": third_party.prometheus_operator,
     "nvidia": _nvidia,
     "multus": third_party.multus,

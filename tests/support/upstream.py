@@ -26,6 +26,14 @@ _BUILD = ["build", "-ldflags=-s -w"]
 # name -> module, and its digest in the format of go.sum. The module's own go.sum pins its dependencies.
 _MODULES = {
     "cert-manager": ("github.com/cert-manager/cert-manager@v1.11.5", "K2LurvwIE4hIhODQZnkOW6ljYe3lVMAliS/to+gI05o="),
+    "cloudnative-pg-1.30.2": (
+        "github.com/cloudnative-pg/cloudnative-pg@v1.30.2",
+        "l/7my8Oz98KxP/lXd0RHSfXLhaQH0avJeKiMIK151iM=",
+    ),
+    "cloudnative-pg-1.31.0": (
+        "github.com/cloudnative-pg/cloudnative-pg@v1.31.0",
+        "d5aFyYKl+64qkij7MYSU1JyWTGMMjjlQOY3rsaH+Wd4=",
+    ),
     "kube-router": ("github.com/cloudnativelabs/kube-router/v2@v2.1.0", "xWsptKtmZ44L+NjwFKoFAFlVdxCz8fka9A/eYJe95Ok="),
     "migrate": ("github.com/golang-migrate/migrate/v4@v4.20.1", "2N/ToVTKrKl58ynBpgeVJ4In7VcLCjWTZtm4eP1LxhU="),
     "multus": ("gopkg.in/k8snetworkplumbingwg/multus-cni.v4@v4.3.0", "kPiUUo48VIwd2oIHydo2kkvHkrnJ+E6Pz+KWziqkpFg="),
@@ -122,6 +130,16 @@ def prometheus_operator() -> tuple[Path, Path]:
         Path(folder, "go.mod").write_text(re.sub(r".* => \./.*", "", (sources / "go.mod").read_text()))
         command = [*_BUILD, "-mod=mod", f"-modfile={folder}/go.mod"]
         return _build(f"prometheus-operator-{version}", sources, "./cmd/operator", *command), sources / "example"
+
+
+def cloudnative_pg(version: str) -> Path:
+    """Return the program of CloudNativePG. The first call builds it.
+
+    All versions get the libraries of the newest one, so that Go compiles Kubernetes' client only once.
+    """
+    libraries = f"-modfile={_sources('cloudnative-pg-1.31.0')}/go.mod"
+    name = f"cloudnative-pg-{version}"
+    return _build(name, _sources(name), "./cmd/manager", *_BUILD, libraries)
 
 
 def kubernetes_sources() -> Path:

@@ -35,6 +35,14 @@ class Source(NamedTuple):
 
 FILES = {
     "charts/cert-manager-v1.11.5.tgz": Source("https://charts.jetstack.io/charts/cert-manager-v1.11.5.tgz", None),
+    "charts/cloudnative-pg-0.29.2.tgz": Source(
+        "https://github.com/cloudnative-pg/charts/releases/download/cloudnative-pg-v0.29.2/cloudnative-pg-0.29.2.tgz",
+        None,
+    ),
+    "charts/cloudnative-pg-0.30.0.tgz": Source(
+        "https://github.com/cloudnative-pg/charts/releases/download/cloudnative-pg-v0.30.0/cloudnative-pg-0.30.0.tgz",
+        None,
+    ),
     "charts/gpu-operator-26.7.0.tgz": Source(
         "https://nvidia.github.io/gpu-operator/stable/gpu-operator-v26.7.0.tgz",
         "bf6b04c16ff7cbc05720ea4b94187217316f9d869d445cfbde4fe0dffabe2557",

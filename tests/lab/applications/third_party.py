@@ -8,6 +8,7 @@ import json
 import re
 import shutil
 import tarfile
+import tempfile
 from pathlib import Path
 
 from nodebake.builder.model.resources import resource
@@ -28,6 +29,12 @@ _UNUSED = (
     " usr/share/doc usr/share/i18n usr/share/locale usr/share/man var/lib/postgresql/*"
 )
 _POSTGRESQL = rootfs.Root(("postgresql",), (*_ESSENTIAL, f'--customize-hook=cd "$1" && rm -r {_UNUSED}'))
+# CloudNativePG runs PostgreSQL as the user 26.
+_RENUMBER = "usermod --uid 26 postgres && groupmod --non-unique --gid 26 postgres"
+POSTGRESQL_15 = rootfs.Root(
+    ("postgresql-15",), (*_POSTGRESQL.options, f"--chrooted-customize-hook={_RENUMBER}"), "bookworm"
+)
+POSTGRESQL_15_PATH = "PATH=/usr/lib/postgresql/15/bin:/usr/bin"
 _SQLITE = rootfs.Root(("sqlite3",), (*_ESSENTIAL, '--customize-hook=cd "$1" && rm -r usr/share/doc usr/share/locale'))
 _NETWORK_TOOLS = rootfs.Root(("conntrack", "iproute2", "ipset", "iptables", "nftables"), _ESSENTIAL)
 # Like the official image, it starts as root, takes over the volume, and reads its settings from the environment.
@@ -70,6 +77,20 @@ def postgresql_image(target: Path) -> Path:
     """Write the image lab.local/postgresql:1, with the server and its clients, and return its path."""
     command = ["sh", "-ec", _START_POSTGRESQL]
     return write_image(target, "lab.local/postgresql:1", _files_of(_POSTGRESQL), Cmd=command, StopSignal="SIGINT")
+
+
+def postgresql_15_image(target: Path) -> Path:
+    """Write the image lab.local/postgresql:15, which CloudNativePG can run, and return its path."""
+    return write_image(target, "lab.local/postgresql:15", _files_of(POSTGRESQL_15), Env=[POSTGRESQL_15_PATH], User="26")
+
+
+def cloudnative_pg_image(target: Path, version: str) -> Path:
+    """Write the image of CloudNativePG's operator, and return its path."""
+    with tempfile.TemporaryDirectory() as folder:
+        link = Path(folder, "manager")
+        link.symlink_to("operator/manager_amd64")  # the operator finds its architectures by these names
+        files = {"manager": link, "operator/manager_amd64": upstream.cloudnative_pg(version)}
+        return write_image(target, f"ghcr.io/cloudnative-pg/cloudnative-pg:{version}", files, User="65532")
 
 
 def sqlite_image(target: Path) -> Path:

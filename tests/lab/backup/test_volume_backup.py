@@ -4,7 +4,6 @@ import json
 import re
 import subprocess
 from collections import defaultdict
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -12,7 +11,7 @@ import pytest
 from nodebake.protocol import paths
 from nodebake.protocol.backups import claims
 from tests.lab.applications import third_party
-from tests.lab.backup import bank
+from tests.lab.backup import bank, pauses
 from tests.lab.backup.busy_databases import Database, local_claim, start_examiner
 from tests.lab.harness import checks, workload
 from tests.lab.harness.operators import Operator
@@ -35,20 +34,6 @@ IMAGES = "/var/lib/containerd"  # a lab machine has a real file system there
 LONG_S = 1200
 # Without the stop, the start would only wait for a run that the timer has begun earlier.
 SCHEDULED_RUN = "systemctl stop nodebake-copies.timer nodebake-copies.service; systemctl start nodebake-copies.service"
-# Prints each change of the containers' freezers, as the kernel reports it. Its arguments are NAME=ID.
-WATCH_PAUSES = """
-import os, pathlib, select, sys, time
-poll = select.poll()
-names = {}
-for name, _, container in (word.partition("=") for word in sys.argv[1:]):
-    [events] = pathlib.Path("/sys/fs/cgroup").rglob(f"*{container}*/cgroup.events")
-    file = os.open(events, os.O_RDONLY)
-    names[file] = name
-    poll.register(file, select.POLLPRI)
-while True:
-    for file, _ in poll.poll():
-        print(names[file], time.monotonic(), b"frozen 1" in os.pread(file, 99, 0), flush=True)
-"""
 
 
 def test_busy_databases_are_copied_to_rotated_disks(bake):
@@ -98,17 +83,6 @@ class Site:
         pods = [checks.get(self.lab, "pod", database.name) for database in DATABASES]
         return {pod["metadata"]["name"]: pod["status"]["containerStatuses"][0]["containerID"][-64:] for pod in pods}
 
-    @contextmanager
-    def freezer_events(self):
-        """Yield a pipe with the output of WATCH_PAUSES. It ends after the block."""
-        words = [f"{name}={container}" for name, container in self.containers().items()]
-        unit = ("systemd-run", "--quiet", "--pipe", "--collect", "--unit=watch-pauses", "--nice=-20")
-        watcher = self.worker.start(*unit, "python3", "-c", WATCH_PAUSES, *words)
-        try:
-            yield watcher.stdout
-        finally:
-            self.worker.run("systemctl stop watch-pauses")
-
 
 def create_disk(machine, name, file_system):
     image = Path(f"/proc/{machine.pid}/root{IMAGES}/{name}")
@@ -153,7 +127,7 @@ def start_applications(site):
 def copy_under_load(site):
     containers = site.containers()
     transactions = defaultdict(int)
-    with site.freezer_events() as events:
+    with pauses.measured(site.worker, containers) as seconds:
         for _ in range(ROUNDS):
             copies = site.copy()
             assert {bank.CLAIM, "default/reports"} <= copies.keys()
@@ -164,16 +138,9 @@ def copy_under_load(site):
     assert site.containers() == containers, "a container was restarted or evicted"
     report(f"{ROUNDS * len(DATABASES)} right copies, with up to {dict(transactions)} transactions")
 
-    pauses = defaultdict(list)
-    paused_at = {}
-    for name, moment, is_frozen in map(str.split, events):
-        if is_frozen == "True":
-            paused_at[name] = float(moment)
-        elif name in paused_at:
-            pauses[name].append(round(float(moment) - paused_at.pop(name), 2))
-    report(f"pauses in seconds: {dict(pauses)}")
+    report(f"pauses in seconds: {dict(seconds)}")
     for database in DATABASES:
-        assert max(pauses[database.name]) <= (1 if database.file_system == "xfs" else claims.DEFAULT_PAUSE_S + 0.5)
+        assert max(seconds[database.name]) <= (1 if database.file_system == "xfs" else claims.DEFAULT_PAUSE_S + 0.5)
 
 
 def kill_a_copy(site):

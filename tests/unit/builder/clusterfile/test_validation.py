@@ -700,7 +700,7 @@ def test_the_cluster_files_of_the_lab_are_valid(tmp_path: Path) -> None:
         (tmp_path / name).touch()
     (tmp_path / "web").mkdir()
     (tmp_path / "web/Chart.yaml").write_text("{apiVersion: v2, name: web, version: 1.0.0}\n")
-    for unit in ("mnt-backups.mount", "srv-disk.mount"):
+    for unit in ("mnt-backups.mount", "srv-disk.mount", "srv-volumes.mount"):
         (tmp_path / unit).write_text("[Install]\nWantedBy=local-fs.target\n")
     for file in (CLUSTERS.parents[1] / "tests/lab/clusters").iterdir():
         assert load(tmp_path, file.read_text()).name == file.stem
