@@ -104,7 +104,9 @@ class Site:
         changed = {"metadata": {"annotations": annotations}}
         self.plane.admin.call("PATCH", f"/api/v1/namespaces/{namespace}", changed, kind=MERGE)
 
-    def claim(self, name: str, command: str = "", *, is_local: bool = True, limit: str = "") -> Path:
+    def claim(
+        self, name: str, command: str = "", *, is_local: bool = True, limit: str = "", node: str = "worker-1"
+    ) -> Path:
         """Create a bound claim with one file, and with a pod if there is a command. Return its directory."""
         api = self.plane.admin
         namespace, _, short_name = name.partition("/")
@@ -115,7 +117,7 @@ class Site:
             api.call("POST", f"/api/v1/namespaces/{namespace}/serviceaccounts", {"metadata": {"name": "default"}})
         self.annotate(namespace, {claims.LIMIT: limit or None, claims.INTERVAL: None, claims.PAUSE: None})
         volume = name.replace("/", ".")
-        rule = {"key": "kubernetes.io/hostname", "operator": "In", "values": ["worker-1"]}
+        rule = {"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}
         affinity = {"required": {"nodeSelectorTerms": [{"matchExpressions": [rule]}]}}
         local = {"local": {"path": f"/volumes/{name}"}, "nodeAffinity": affinity}
         source = local if is_local else {"nfs": {"server": "192.0.2.1", "path": "/"}}

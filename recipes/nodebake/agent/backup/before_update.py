@@ -27,7 +27,8 @@ from ..kube.client import Api, ApiError, get_object
 from ..volumes.calls import CloneResult, FindClones, FoundClone, Question
 from ..volumes.directory import LocalVolume
 from ..volumes.set_aside import Entry
-from . import copy_from_node, moment, node_client, save
+from . import copy_from_node, instant, moment, node_client, save
+from .call_channel import Vote
 from .copy_from_node import CloneOrder
 from .set_aside_data import Kept
 
@@ -120,12 +121,11 @@ def take(
                 _prove(api, outcome)
                 yield outcome
         # A clone needs no backup target, and so must not fail with one.
-        for group in moment.groups(
-            [chosen[name] for name in sorted(clone_order.names) if name not in clone_order.results]
-        ):
-            began = time.time()
-            _clone(api, group, clone_order)
-            for claim in group:
+        by_namespace = defaultdict(list)
+        for name in sorted(set(clone_order.names) - clone_order.results.keys()):
+            by_namespace[chosen[name].namespace].append(chosen[name])
+        for step in (step for members in by_namespace.values() for step in instant.steps(members)):
+            for claim, began in _clone(system, api, step, clone_order):
                 yield _outcome(claim, clone_order.results[claim.name], saved.get(claim.name), began)
     for name, obstacle in obstacles.items():
         if obstacle:
@@ -174,15 +174,31 @@ def _copy(system: System, names: Collection[str], before: int, clone_order: Clon
                 log.warning("%s", printable(outcome.describe(), 2000))
 
 
-def _clone(api: Api, group: Sequence[Claim], clone_order: CloneOrder) -> None:
-    """Give each of the claims that share a pause a result."""
-    log.info("cloning %s", ", ".join(claim.name for claim in group))
-    problem = "the node has not cloned the claim"
-    try:
+def _clone(system: System, api: Api, step: Sequence[Claim], clone_order: CloneOrder) -> Iterator[tuple[Claim, float]]:
+    """Give each claim a result, at one instant if that is possible. Yield the claim, and the time of its clone."""
+
+    def clone(api: Api, group: Sequence[Claim], vote: Vote | None = None) -> None:
         pause_s = moment.setting(claims.pause_s, get_object(api, f"/api/v1/namespaces/{group[0].namespace}"))
-        copy_from_node.clone(api, [bound_claims.refreshed(api, claim) for claim in group], pause_s, clone_order)
-    except (AgentError, OSError) as error:
-        problem = str(error)
+        copy_from_node.clone(api, [bound_claims.refreshed(api, claim) for claim in group], pause_s, clone_order, vote)
+        _note_failure(group, "the node has not cloned the claim", clone_order)
+
+    log.info("cloning %s", ", ".join(claim.name for claim in step))
+    began = time.time()
+    left, cause = instant.together(system, step, clone)
+    if cause:
+        log.warning("%s", printable(moment.InstantOutcome(step[0].namespace, cause).describe(), 2000))
+    yield from ((claim, began) for claim in step if claim.name in clone_order.results)
+    for group in instant.groups(left):
+        began = time.time()
+        try:
+            clone(api, group)
+        except (AgentError, OSError) as error:
+            _note_failure(group, str(error), clone_order)
+        yield from ((claim, began) for claim in group)
+
+
+def _note_failure(group: Sequence[Claim], problem: str, clone_order: CloneOrder) -> None:
+    """Give the claims a result that have none."""
     for claim in group:
         clone_order.results.setdefault(claim.name, CloneResult(problem=problem))
 

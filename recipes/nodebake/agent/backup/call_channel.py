@@ -28,9 +28,15 @@ _PROGRESS_S = 10
 _CLEANUP_S = 10
 _MAX_LINE = 4 << 20  # bytes
 
+Vote = Callable[[bool], bool]  # instant.Barrier.vote()
+
 
 class UnknownProgram(AgentError):
     """The node's version of Nodebake lacks the program."""
+
+    def __init__(self, node_name: str) -> None:
+        remedy = "Finish the cluster's update first. To see its state, run: kubectl nodebake update"
+        super().__init__(f"{node_name} still runs an older version of Nodebake", remedy)
 
 
 class Channel:
@@ -60,12 +66,13 @@ class Channel:
         """False if the program has ended, is silent, or has sent something unreadable."""
         return self._fault is None
 
-    def call(self, request: Call[object], check: Callable[[], int]) -> Json:
+    def call(self, request: Call[object], check: Callable[[], int], vote: Vote = bool) -> Json:
         """Let the node carry out a call, and return the fields of its answer.
 
         Args:
             request: The call, which may contain passwords.
             check: Is called every second. It returns the bytes that the call has moved, or raises an error to end it.
+            vote: Gets each vote of the node, and returns the verdict.
 
         Raises:
             AgentError: The call has failed, or makes no progress, or the channel is no longer open.
@@ -73,7 +80,7 @@ class Channel:
         number = next(self._numbers)
         record = Request(number, type(request).__name__, messages.fields(request))
         try:
-            return self.exchange(number, record, check, is_quick=request.is_quick)
+            return self.exchange(number, record, check, vote, is_quick=request.is_quick)
         except BaseException:
             self._cancel(number)
             raise
@@ -81,12 +88,14 @@ class Channel:
             with self._changed:
                 self._newest.pop(number, None)
 
-    def exchange(self, number: int, record: object, check: Callable[[], int], *, is_quick: bool = False) -> Json:
+    def exchange(
+        self, number: int, record: object, check: Callable[[], int], vote: Vote = bool, *, is_quick: bool = False
+    ) -> Json:
         """Send a record, and follow the responses with this number. See call()."""
         with self._changed:
             self._newest[number] = None
             self._send(messages.line(record))
-        return _follow(self._responses(number), self._node_name, check, is_quick=is_quick)
+        return _follow(self._responses(number, vote), self._node_name, check, is_quick=is_quick)
 
     def close(self) -> None:
         """End the program. It gets a moment to clean up."""
@@ -96,9 +105,10 @@ class Channel:
         self._receiver.join()
         self._program.close()
 
-    def _responses(self, number: int) -> Iterator[Response]:
+    def _responses(self, number: int, vote: Vote) -> Iterator[Response]:
         """Yield a call's newest response at least every second, even if it is not new."""
         response = Response()
+        verdicts = 0
         heard_at = time.monotonic()
         while not response.is_final:
             with self._changed:
@@ -112,6 +122,9 @@ class Channel:
             if time.monotonic() - heard_at > messages.SILENCE_S:
                 self._fail(self._silence())
             yield response
+            if response.votes > verdicts:
+                verdicts = response.votes
+                self._send(messages.line(Request(number, verdict=vote(response.vote))))
 
     def _cancel(self, number: int) -> None:
         """End a call, and give it a moment to clean up. Otherwise the next call could find its volume locked."""
@@ -178,8 +191,7 @@ class Channel:
         self._end_input()
         self._program.wait_for_errors(_CLEANUP_S)
         if "invalid choice" in self._program.last_errors(2000):
-            remedy = "Finish the cluster's update first. To see its state, run: kubectl nodebake update"
-            return UnknownProgram(f"{self._node_name} still runs an older version of Nodebake", remedy)
+            return UnknownProgram(self._node_name)
         return AgentError(f"on {self._node_name}: {self._program.last_errors() or 'the connection has ended'}")
 
 

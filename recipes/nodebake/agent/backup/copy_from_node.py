@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
@@ -20,9 +19,10 @@ from ..backup_store.repository import Repository, Taken, file_name
 from ..backup_store.write_limit import Allowance
 from ..host.log import printable
 from ..kube.client import Api
-from ..volumes.calls import Access, Answer, CloneResult, Command, CopyVolumes, Task
+from ..volumes.calls import Access, Answer, CloneResult, Command, CopyAtBarrier, CopyVolumes, Task
 from ..volumes.directory import LocalVolume
 from . import node_client, restic_gateway
+from .call_channel import Vote
 from .restic_gateway import Gateway
 
 log = logging.getLogger(__name__)
@@ -67,9 +67,14 @@ class CloneOrder:
 
 
 def take(
-    api: Api, orders: Sequence[Order], pause_s: float, stop: threading.Event, clone_order: CloneOrder | None = None
+    api: Api,
+    orders: Sequence[Order],
+    pause_s: float,
+    stop: threading.Event,
+    clone_order: CloneOrder | None = None,
+    vote: Vote | None = None,
 ) -> list[Taken | AgentError]:
-    """Let their node copy claims that share one pause, and return a result for each order.
+    """Let one node copy claims that share a pause, and return a result for each order.
 
     Args:
         api: A client with all permissions, which no other thread uses.
@@ -77,56 +82,16 @@ def take(
         pause_s: The longest pause of their pods.
         stop: Ends the copies within seconds.
         clone_order: Names the claims whose clones stay, and gets their results.
+        vote: The barrier that the node shares with others.
 
     Returns:
         The copy, or a RepositoryError if the control plane has seen the target fail, or another AgentError. A volume
         that has not changed gets the snapshot of its parent.
+
+    Raises:
+        AgentError, OSError: There is a barrier, and the node has failed. Without the barrier, it may still succeed.
     """
-    results: dict[str, Taken | AgentError] = {}
-    by_node: defaultdict[str, list[Order]] = defaultdict(list)
-    for order in orders:
-        try:
-            by_node[_node_of(order.claim)].append(order)
-        except AgentError as error:
-            results[order.claim.name] = error
-    for node_name, group in by_node.items():
-        taken = _take_on(api, node_name, group, pause_s, stop, clone_order or CloneOrder())
-        results.update(zip((order.claim.name for order in group), taken, strict=True))
-    return [results[order.claim.name] for order in orders]
-
-
-def clone(api: Api, group: Sequence[Claim], pause_s: float, clone_order: CloneOrder) -> None:
-    """Let their node keep clones of local claims that share a pause, without a copy. Raise AgentError or OSError."""
-    node_name = ""
-    tasks = []
-    for claim in group:
-        source = None
-        with suppress(AgentError):  # if the command's container does not run, the files are cloned
-            source = _command(claim)
-        if volume := LocalVolume.of(claim.volume):
-            node_name = volume.node
-            tasks.append(Task(claim.name, None, [], volume, source, "", False, None, keeps_clone=True))
-    _call(api, node_name, CopyVolumes(tasks, pause_s, clone_order.way_back), clone_order)
-
-
-def _call(
-    api: Api,
-    node_name: str,
-    request: CopyVolumes,
-    clone_order: CloneOrder,
-    check: Callable[[], int] = int,
-    stop: threading.Event | None = None,
-) -> dict[str, Answer]:
-    answers = node_client.call(api, node_name, request, check, stop)
-    for task in request.tasks:
-        if task.keeps_clone and (result := answers.get(task.claim, Answer()).clone):
-            clone_order.results[task.claim] = result
-    return answers
-
-
-def _take_on(
-    api: Api, node_name: str, orders: Sequence[Order], pause_s: float, stop: threading.Event, clone_order: CloneOrder
-) -> list[Taken | AgentError]:
+    clone_order = clone_order or CloneOrder()
     gates: dict[str, Gateway] = {}
     deadline = time.monotonic() + kubectl_plugin.JOB_S
 
@@ -140,6 +105,7 @@ def _take_on(
         return sum(gate.moved for gate in gates.values())
 
     try:
+        node_name = _node_of(orders[0].claim)
         with ExitStack() as cleanup:
             tasks = []
             for order in orders:
@@ -147,11 +113,44 @@ def _take_on(
                 opened = restic_gateway.opened(order.repository, node_name, allowance.admit)
                 gates[order.claim.name], access = cleanup.enter_context(opened)
                 tasks.append(_task(order, access, keeps_clone=order.claim.name in clone_order.names))
-            answers = _call(api, node_name, CopyVolumes(tasks, pause_s, clone_order.way_back), clone_order, check, stop)
+            request = CopyVolumes(tasks, pause_s, clone_order.way_back)
+            answers = _call(api, node_name, request, clone_order, vote, check, stop)
     except (AgentError, OSError) as error:
-        faults = {name: gate.fault for name, gate in gates.items()}
+        faults = {name: gate.fault for name, gate in gates.items() if gate.fault}
+        if vote and len(faults) < len(orders):
+            raise
         return [faults.get(order.claim.name) or AgentError(str(error)) for order in orders]
     return [_result(order, answers.get(order.claim.name, Answer()), gates[order.claim.name]) for order in orders]
+
+
+def clone(api: Api, group: Sequence[Claim], pause_s: float, clone_order: CloneOrder, vote: Vote | None = None) -> None:
+    """Let one node keep clones of local claims that share a pause, without a copy. Raise AgentError or OSError."""
+    node_name = ""
+    tasks = []
+    for claim in group:
+        source = None
+        with suppress(AgentError):  # if the command's container does not run, the files are cloned
+            source = _command(claim)
+        if volume := LocalVolume.of(claim.volume):
+            node_name = volume.node
+            tasks.append(Task(claim.name, None, [], volume, source, "", False, None, keeps_clone=True))
+    _call(api, node_name, CopyVolumes(tasks, pause_s, clone_order.way_back), clone_order, vote)
+
+
+def _call(
+    api: Api,
+    node_name: str,
+    request: CopyVolumes,
+    clone_order: CloneOrder,
+    vote: Vote | None,
+    check: Callable[[], int] = int,
+    stop: threading.Event | None = None,
+) -> dict[str, Answer]:
+    answers = node_client.call(api, node_name, CopyAtBarrier(request) if vote else request, check, stop, vote or bool)
+    for task in request.tasks:
+        if task.keeps_clone and (result := answers.get(task.claim, Answer()).clone):
+            clone_order.results[task.claim] = result
+    return answers
 
 
 def _node_of(claim: Claim) -> str:

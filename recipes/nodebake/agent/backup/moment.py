@@ -15,14 +15,14 @@ from nodebake.protocol.types import Json
 
 from ..backup_store import bound_claims, catalog, lease, maintenance, objects, repair, series
 from ..backup_store.bound_claims import Claim
-from ..backup_store.index import Entry, Index, Moment
+from ..backup_store.index import Entry, Index, Instant, Moment
 from ..backup_store.repository import Copy, Repository, RepositoryError, Taken
 from ..backup_store.session import Session, result_for
 from ..host import generations
 from ..kube import masters
 from ..kube.client import Api
-from ..volumes.directory import LocalVolume
-from . import copy_from_node, schedule
+from . import copy_from_node, instant, schedule
+from .call_channel import Vote
 from .copy_from_node import Order
 from .object_collector import Collector
 from .schedule import Job
@@ -68,6 +68,21 @@ class ObjectsOutcome:
         return f"{self.name}: objects saved"
 
 
+@dataclass(frozen=True)
+class InstantOutcome:
+    """The volumes of the namespace `name` were not copied at one instant, because of `problem`."""
+
+    name: str
+    problem: str
+
+    def describe(self) -> str:
+        """Return one line for the operator."""
+        return f"cannot copy the claims of the namespace {self.name} at one instant: {self.problem}"
+
+
+AnyOutcome = Outcome | ObjectsOutcome | InstantOutcome
+
+
 class Saver:
     """Does the saving of one job.
 
@@ -83,19 +98,22 @@ class Saver:
         self._api = api
         self._job = job
         self._objects_problem = ""
+        self._instant_problem = ""
         self._saving_objects = threading.Thread(target=self._save_objects)
         plan = generations.completed_plan(session.system)
         self._moment = Moment(self._contents.next_run(), job.namespace, time.time(), plan, job.before)
 
-    def run(self) -> Iterator[Outcome | ObjectsOutcome]:
+    def run(self) -> Iterator[AnyOutcome]:
         """Yield each outcome. A claim whose copy has given way to a command has none."""
         self._saving_objects.start()  # meanwhile, a node starts its pod and reads its volumes
         try:
-            for group in groups(self._job.chosen):
+            for step in instant.steps(self._job.chosen):
                 if not self._session.should_end.is_set():
-                    yield from self._copy(group)
+                    yield from self._copy(step)
         finally:
             self._saving_objects.join()
+        if self._instant_problem and not self._session.should_end.is_set():
+            yield InstantOutcome(self._job.namespace, self._instant_problem)
         if self._job.saves_objects:
             try:
                 if not self._moment.entries and not self._session.should_end.is_set():
@@ -116,28 +134,51 @@ class Saver:
         except (AgentError, OSError) as error:
             self._objects_problem = str(error)
 
-    def _copy(self, group: Sequence[Claim]) -> Iterator[Outcome]:
-        """Copy claims that share a pause."""
-        orders = []
-        for claim in group:
+    def _copy(self, step: Sequence[Claim]) -> Iterator[Outcome]:
+        """Copy claims at one instant. Those for which that fails are copied pod by pod."""
+        orders = {}
+        for claim in step:
             try:
-                orders.append(self._order(claim))
+                orders[claim.name] = self._order(claim)
             except (AgentError, OSError) as error:
                 if not self._session.should_end.is_set():
                     yield self._failed(claim, error)
         if not orders:
             return
-        began = time.time()
-        log.info("copying %s", ", ".join(order.claim.name for order in orders))
-        try:
+        log.info("copying %s", ", ".join(orders))
+        results: dict[str, Taken | AgentError] = {}
+
+        def take(api: Api, group: Sequence[Claim], vote: Vote | None = None) -> None:
+            names = [claim.name for claim in group]
             pause_s = setting(claims.pause_s, self._job.manifest)
-            results = copy_from_node.take(self._api, orders, pause_s, self._session.should_end, self._job.clone_order)
-            taken = zip(orders, results, strict=True)
-            if entries := [_entry(order, began, result) for order, result in taken if isinstance(result, Taken)]:
+            stop = self._session.should_end
+            taken = copy_from_node.take(
+                api, [orders[name] for name in names], pause_s, stop, self._job.clone_order, vote
+            )
+            results.update(zip(names, taken, strict=True))
+
+        began = time.time()
+        left, cause = instant.together(self._session.system, [order.claim for order in orders.values()], take)
+        self._instant_problem = cause or self._instant_problem
+        yield from self._record([(orders[name], results[name]) for name in orders if name in results], began)
+        for group in instant.groups(left):
+            if self._session.should_end.is_set():
+                return
+            began = time.time()
+            try:
+                take(self._api, group)
+            except AgentError as error:
+                results |= {claim.name: error for claim in group}
+            yield from self._record([(orders[claim.name], results[claim.name]) for claim in group], began)
+
+    def _record(self, results: Sequence[tuple[Order, Taken | AgentError]], began: float) -> Iterator[Outcome]:
+        try:
+            if entries := [_entry(order, began, result) for order, result in results if isinstance(result, Taken)]:
                 self._store(entries)
         except (AgentError, OSError) as error:
-            results = [error if isinstance(error, AgentError) else AgentError(str(error))] * len(orders)
-        for order, result in zip(orders, results, strict=True):
+            failure = error if isinstance(error, AgentError) else AgentError(str(error))
+            results = [(order, failure) for order, _ in results]
+        for order, result in results:
             if isinstance(result, Taken):
                 yield self._succeeded(order.claim)
             elif not self._session.should_end.is_set():
@@ -153,7 +194,7 @@ class Saver:
         unfinished = replace(claim.result, unfinished_since=claim.result.unfinished_since or time.time())
         bound_claims.record_result(self._api, claim, unfinished)  # this process may be killed
         command = claim.coverage.command
-        tags = {"claim": claim.name, "uid": claim.uid, "node": _node_of(claim)}
+        tags = {"claim": claim.name, "uid": claim.uid, "node": instant.node_of(claim)}
         tags["directory"] = command.directory if command else ""
         entries = self._contents.index.entries()
         siblings = {entry.repository for moment, entry in entries if moment.namespace == claim.namespace} - {name}
@@ -171,7 +212,14 @@ class Saver:
         self._saving_objects.join()
         moment = replace(self._moment, entries=[*self._moment.entries, *entries])
         consistent = [entry for entry in moment.entries if entry.taken.kind != claims.Kind.LIVE_FILES]
-        moment = replace(moment, is_whole=not self._objects_problem and len(consistent) == len(self._job.covered))
+        has_all = len(consistent) == len(self._job.covered)
+        if self._instant_problem or not has_all:
+            relation = Instant.SEVERAL
+        elif len(consistent) > 1 and any(entry.taken.kind == claims.Kind.APPLICATION for entry in consistent):
+            relation = Instant.COMMANDS
+        else:
+            relation = Instant.ONE
+        moment = replace(moment, is_whole=has_all and not self._objects_problem, instant=relation)
 
         def changed(index: Index) -> Index:
             checked = {moment.namespace: time.time(), **index.checked}
@@ -212,30 +260,17 @@ class Saver:
         return [copy for copy in catalog.listed_copies(self._contents, claim.namespace) if copy.uid == claim.uid]
 
 
-def groups(chosen: Sequence[Claim]) -> list[list[Claim]]:
-    """Put the claims together that pods connect, so that a database and its log are from the same instant."""
-    found: list[tuple[set[tuple[str, str]], list[Claim]]] = []
-    for claim in chosen:
-        writers = [] if claim.coverage.command else claims.writers(claim.manifest, claim.pods)
-        pods = {(_node_of(claim), pod["metadata"]["uid"]) for pod in writers if claims.is_active(pod)}
-        connected = [group for group in found if group[0] & pods]
-        members = [*(member for _, others in connected for member in others), claim]
-        found = [group for group in found if not group[0] & pods]
-        found.append((pods.union(*(others for others, _ in connected)), members))
-    # Within a namespace too, a claim that fails or takes long must not keep the others waiting.
-    return sorted((members for _, members in found), key=lambda group: group[0].result.unfinished_since)
-
-
 def _entry(order: Order, began: float, taken: Taken) -> Entry:
     claim = order.claim
     return Entry(
-        claim.name, claim.uid, _node_of(claim), order.repository.name, began, taken, series.continued_by(claim.volume)
+        claim.name,
+        claim.uid,
+        instant.node_of(claim),
+        order.repository.name,
+        began,
+        taken,
+        series.continued_by(claim.volume),
     )
-
-
-def _node_of(claim: Claim) -> str:
-    volume = LocalVolume.of(claim.volume)
-    return volume.node if volume else ""
 
 
 def setting[T](read: Callable[[Json], T], namespace: Json) -> T:

@@ -19,7 +19,7 @@ from ..kube.client import Api
 from ..volumes.calls import Call
 from ..volumes.messages import RESPONSE
 from . import node_launcher, node_of_0_5
-from .call_channel import Channel, UnknownProgram
+from .call_channel import Channel, UnknownProgram, Vote
 from .node_launcher import Launcher
 
 _MAX_IDLE = 16  # each connection has a pod and a process of kubectl, and a run may call thousands of nodes
@@ -35,22 +35,24 @@ class _Connection:
         self._running: tuple[Launcher, Channel] | None = None
         self._runs_0_5 = False
 
-    def call(self, api: Api, request: Call[object], check: Callable[[], int], stop: threading.Event | None) -> Json:
+    def call(
+        self, api: Api, request: Call[object], check: Callable[[], int], stop: threading.Event | None, vote: Vote
+    ) -> Json:
+        def attempt(*, runs_0_5: bool) -> Json:
+            self._runs_0_5 = runs_0_5
+            if runs_0_5:
+                return node_of_0_5.call(api, self._node_name, request, check, stop, is_restore=self._is_restore)
+            return self._channel(api, stop).call(request, check, vote)
+
         runs_0_5 = self._runs_0_5
         try:
-            return self._call(api, request, check, stop)
+            return attempt(runs_0_5=runs_0_5)
         except UnknownProgram:  # a rollout can also change the node's version during a run
-            self._runs_0_5 = not runs_0_5
-            return self._call(api, request, check, stop)
+            return attempt(runs_0_5=not runs_0_5)
 
     def close(self, api: Api) -> None:
         with self._lock:
             self._end(api)
-
-    def _call(self, api: Api, request: Call[object], check: Callable[[], int], stop: threading.Event | None) -> Json:
-        if self._runs_0_5:
-            return node_of_0_5.call(api, self._node_name, request, check, stop, is_restore=self._is_restore)
-        return self._channel(api, stop).call(request, check)
 
     def _channel(self, api: Api, stop: threading.Event | None) -> Channel:
         with self._lock:
@@ -131,7 +133,12 @@ def connections(api: Api, *, is_restore: bool) -> Iterator[None]:
 
 
 def call[T](
-    api: Api, node_name: str, request: Call[T], check: Callable[[], int] = int, stop: threading.Event | None = None
+    api: Api,
+    node_name: str,
+    request: Call[T],
+    check: Callable[[], int] = int,
+    stop: threading.Event | None = None,
+    vote: Vote = bool,
 ) -> T:
     """Let a node carry out a call, and return its answer, which is untrusted.
 
@@ -141,12 +148,13 @@ def call[T](
         request: The call.
         check: See Channel.call().
         stop: Ends the wait for the node's pod.
+        vote: See Channel.call().
 
     Raises:
         AgentError: The node is not Ready, does not answer, or reports an error.
     """
     node_launcher.require_trusted(node_name)  # also if the connection is older than the denial
     with connections(api, is_restore=True), _POOL.lent(api, node_name) as connection:
-        answer = connection.call(api, request, check, stop)
+        answer = connection.call(api, request, check, stop, vote)
     [kind] = get_args(get_original_bases(type(request))[0])
     return cast(T, Reader(kind, RESPONSE.name, RESPONSE.remedy).convert(answer))

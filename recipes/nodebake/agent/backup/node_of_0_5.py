@@ -21,7 +21,7 @@ from ..volumes import calls, messages
 from ..volumes.calls import Call
 from ..volumes.directory import LocalVolume
 from . import node_launcher
-from .call_channel import QUICK_S, STALL_S, Channel
+from .call_channel import QUICK_S, STALL_S, Channel, UnknownProgram
 
 # These programs read the call's fields, and answer as the volume service does. The others have only arguments.
 _WITH_CHANNEL: dict[type, str] = {
@@ -42,6 +42,8 @@ def call(
     is_restore: bool,
 ) -> Json:
     """Return the fields of the node's answer. See node_client.call()."""
+    if isinstance(request, calls.CopyAtBarrier):
+        raise UnknownProgram(node_name)
     launcher = node_launcher.prepare(api, node_name, _words(request), stop, is_restore=is_restore)
     try:
         if type(request) not in _WITH_CHANNEL:

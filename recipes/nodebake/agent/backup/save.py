@@ -23,7 +23,7 @@ from ..kube import masters
 from ..kube.client import Api
 from . import node_client, schedule
 from .copy_from_node import CloneOrder
-from .moment import ObjectsOutcome, Outcome, Saver
+from .moment import AnyOutcome, InstantOutcome, ObjectsOutcome, Outcome, Saver
 from .schedule import Job
 
 log = logging.getLogger(__name__)
@@ -34,8 +34,6 @@ _MAX_JOBS = 8
 _RESCHEDULE_S = 120  # while long jobs run, the other namespaces become due again
 _POLL_S = 0.05
 _NOTING = threading.Lock()  # all jobs change one field of the target's status
-
-AnyOutcome = Outcome | ObjectsOutcome
 
 
 def save(
@@ -220,11 +218,16 @@ def _work(opened: Session, job: Job, report: Callable[[AnyOutcome], None]) -> No
     with masters.connect(opened.system, lease.USER) as api:
         if job.chosen or job.saves_objects:
             problem = job.mistake
+            instant_problem = ""
             for outcome in Saver(opened, api, job).run():
                 report(outcome)
                 if isinstance(outcome, ObjectsOutcome):
                     problem = outcome.problem or problem
+                elif isinstance(outcome, InstantOutcome):
+                    instant_problem = outcome.problem
             _note_problem(api, "unsaved", job.namespace, problem)
+            if len(job.chosen) == len(job.covered) and not opened.should_end.is_set():
+                _note_problem(api, "mixed", job.namespace, instant_problem)
             with _NOTING:  # another namespace may keep the session open for hours
                 target_status.update(api, moments=session.last_moments(opened.contents))
         is_due = job.is_thorough or (job.has_maintenance and maintenance.is_due(opened.contents, job.namespace))

@@ -62,7 +62,7 @@ class Instant(StrEnum):
     """The relation in time between the copies of one moment."""
 
     ONE = "one"  # there was an instant at which all its volumes were as their copies are
-    COMMANDS = "commands"  # that holds for the files, but backup commands have made the other copies earlier
+    COMMANDS = "commands"  # that holds for the files, but backup commands have made the other copies at other times
     SEVERAL = "several"  # the instant could not be had, or a claim's copy has failed
     UNKNOWN = "unknown"  # version 0.5.0 has written the moment, or has rewritten the index after a rollback
 

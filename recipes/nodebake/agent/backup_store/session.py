@@ -174,9 +174,11 @@ def _publish(api: Api, contents: Contents, status: TargetStatus) -> None:
                 api, claim, replace(result_for(claim, copies), interval_s=claim.result.interval_s)
             )
         begun_again = 0 if index.moments or index.earlier else index.begun
-    if status.unsaved:
+    if status.unsaved or status.mixed:
         names = {namespace["metadata"]["name"] for namespace in api.items("/api/v1/namespaces")}
-        target_status.update(api, unsaved={name: text for name, text in status.unsaved.items() if name in names})
+        unsaved = {name: text for name, text in status.unsaved.items() if name in names}
+        mixed = {name: text for name, text in status.mixed.items() if name in names}
+        target_status.update(api, unsaved=unsaved, mixed=mixed)
     writer = identity(contents.target.system).node
     target_status.update(
         api, problem="", writer=writer, written=time.time(), begun_again=begun_again, **_facts(status, contents)

@@ -33,6 +33,7 @@ class TargetStatus:
         targets: Index.id -> the time of the last use, for the last targets. The attached one comes last.
         begun_again: The time at which the attached target was found empty, although the cluster had used another one.
         unsaved: Namespace -> why its objects are not saved as it wishes.
+        mixed: Namespace -> why its claims were not copied at one instant the last time.
         untended: Namespace -> why its last maintenance has failed.
         moments: Namespace -> the time of its last whole moment at the attached target.
         etcd_backup: The time of the newest backup of etcd at that target, from any machine.
@@ -50,6 +51,7 @@ class TargetStatus:
     targets: dict[str, float] = field(default_factory=dict)
     begun_again: float = 0
     unsaved: dict[str, str] = field(default_factory=dict)
+    mixed: dict[str, str] = field(default_factory=dict)
     untended: dict[str, str] = field(default_factory=dict)
     moments: dict[str, float] = field(default_factory=dict)
     etcd_backup: float = 0

@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from multiprocessing.connection import Connection
 
 from nodebake.protocol.errors import AgentError
 
@@ -16,24 +17,33 @@ from ..host.log import AGENT_LOGGER
 from ..volumes import messages
 from ..volumes.messages import Response
 
+_CHECK_S = 0.01
+
 
 class Caller:
     """The control plane that waits for the call with this number."""
+
+    _pipe: Connection
 
     def __init__(self, number: int) -> None:
         self._number = number
         self._note = ""
         self._steps = 0
+        self._votes = 0
+        self._vote = False
+        self._lacks_verdict = False
+        self._sending = threading.Lock()
         self._has_cancelled = False
         self._is_interruptible = False
 
-    def answer(self, work: Callable[[Caller], object], send: Callable[[Response], None]) -> None:
+    def answer(self, work: Callable[[Caller], object], pipe: Connection) -> None:
         """Send heartbeats while `work` runs, and then its result or its error. SIGTERM cancels the call."""
+        self._pipe = pipe
         signal.signal(signal.SIGTERM, self._on_signal)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
         logging.getLogger(AGENT_LOGGER).addHandler(_Notes(self))
         is_finished = threading.Event()
-        heartbeats = threading.Thread(target=self._beat, args=(send, is_finished), daemon=True)
+        heartbeats = threading.Thread(target=self._beat, args=(is_finished,), daemon=True)
         heartbeats.start()
         try:
             response = Response(self._number, result=messages.fields(work(self)))
@@ -44,7 +54,7 @@ class Caller:
         is_finished.set()
         heartbeats.join()
         with suppress(OSError):
-            send(response)
+            pipe.send(response)
 
     def report(self, note: str) -> None:
         """Describe the current step for the operator. Each new text counts as progress."""
@@ -54,6 +64,21 @@ class Caller:
     def advance(self) -> None:
         """Report that the call waits for something with its own time limit."""
         self._steps += 1
+
+    def vote(self, is_ready: bool, check: Callable[[], None]) -> bool:
+        """Wait until all nodes have come to the barrier, and return whether all are ready.
+
+        `check` may end the wait with an error. The next vote then waits for that verdict first. If it is False, the
+        other nodes have already given up their attempt, so no further vote is sent.
+        """
+        if self._lacks_verdict and not self._verdict(check):
+            return False
+        with self._sending:
+            self._votes += 1
+            self._vote = is_ready
+        self._lacks_verdict = True
+        self._send_state()
+        return self._verdict(check)
 
     @contextmanager
     def interruptible(self) -> Iterator[None]:
@@ -72,11 +97,23 @@ class Caller:
             self._is_interruptible = False  # a second signal must not interrupt the cleanup
             sys.exit(0)
 
-    def _beat(self, send: Callable[[Response], None], is_finished: threading.Event) -> None:
+    def _verdict(self, check: Callable[[], None]) -> bool:
+        while not self._pipe.poll(_CHECK_S):
+            check()
+            self.advance()
+        self._lacks_verdict = False
+        return bool(self._pipe.recv())
+
+    def _beat(self, is_finished: threading.Event) -> None:
         with suppress(OSError):
             while not is_finished.wait(messages.BEAT_S):
-                # Listing millions of files is progress too. The heartbeats need hours for one processor second.
-                send(Response(self._number, self._steps + int(time.process_time()), self._note))
+                self._send_state()
+
+    def _send_state(self) -> None:
+        with self._sending:
+            # Listing millions of files is progress too. The heartbeats need hours for one processor second.
+            work = self._steps + int(time.process_time())
+            self._pipe.send(Response(self._number, work, self._note, votes=self._votes, vote=self._vote))
 
 
 class _Notes(logging.Handler):

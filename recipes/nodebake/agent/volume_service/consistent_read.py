@@ -4,6 +4,9 @@ A quiet volume is read as it is, and a busy one is cloned (cloning.py). Fingerpr
 changes before all volumes have been read, it counts as busy, and the work begins again. So all that is read is of one
 moment. If no clone is possible, the reader gets the live files, and the result says why.
 
+With a barrier, the nodes of a namespace do all this in step, so that their volumes are of the same moment. A node that
+cannot clone then fails as a whole, and the control plane orders its claims pod by pod.
+
 Before an update, quiet volumes are cloned too, and the clones stay (rollback_clones.py).
 """
 
@@ -31,9 +34,8 @@ from .rollback_clones import RollbackClones
 
 log = logging.getLogger(__name__)
 
-_CloneAll = Callable[
-    ..., list[tuple[Clone, Scan]]
-]  # cloning.clone_all(), which still needs the originals and the stack
+# cloning.clone_all(), which still needs the originals and the stack
+_CloneAll = Callable[..., list[tuple[Clone, Scan]]]
 
 
 @dataclass(frozen=True)
@@ -77,7 +79,7 @@ class View:
 def read_all(
     system: System,
     volumes: Sequence[Volume],
-    pause_s: float,
+    pauses: cloning.Pauses,
     read: Callable[[View], str],
     rollback_clones: RollbackClones | None = None,
     make_room: cloning.MakeRoom | None = None,
@@ -86,20 +88,26 @@ def read_all(
 
     Args:
         system: This machine.
-        volumes: Volumes that share a pod.
-        pause_s: The longest pause of the containers.
+        volumes: The volumes.
+        pauses: The limit for the containers' pause, and the barrier.
         read: Stores the files, and returns a name for it. It may be called again for a volume, and must then have the
             same parent. It must accept that live files vanish.
         rollback_clones: Gets the clones that it wants, of the same moment.
         make_room: See cloning.clone_all().
+
+    Raises:
+        AgentError: There is a barrier, and no clone is possible.
     """
     items = _begin(system, volumes, read, rollback_clones)
-    clone_all = partial(cloning.clone_all, system, pauses=cloning.Pauses(pause_s), make_room=make_room)
+    clone_all = partial(cloning.clone_all, system, pauses=pauses, make_room=make_room)
     try:
-        if not (rollback_clones and _read_and_keep(system, _usable(items), clone_all, rollback_clones)):
-            while not _read_one_moment(system, _usable(items), clone_all):
-                log.info("files have changed during the copy, so their volume is cloned")
+        is_read = bool(rollback_clones and _read_and_keep(system, _usable(items), clone_all, pauses, rollback_clones))
+        while not pauses.agree(is_ready=is_read or _read_one_moment(system, _usable(items), clone_all, pauses)):
+            log.info("files have changed during the copy, so their volume is cloned")
+            is_read = False
     except AgentError as obstacle:
+        if pauses.barrier:
+            raise
         log.info("copying the live files, because %s", obstacle.problem)
         if not _read_without_clones(_usable(items)):
             for item in _usable(items):
@@ -110,12 +118,18 @@ def read_all(
     return [item.outcome for item in items]
 
 
-def keep_all(system: System, volumes: Sequence[Volume], pause_s: float, rollback_clones: RollbackClones) -> None:
+def keep_all(
+    system: System, volumes: Sequence[Volume], pauses: cloning.Pauses, rollback_clones: RollbackClones
+) -> None:
     """Give `rollback_clones` clones of one moment, or the reason why there are none. See read_all()."""
     items = _begin(system, volumes, lambda _: "", rollback_clones)
-    clone_all = partial(cloning.clone_all, system, pauses=cloning.Pauses(pause_s))
-    with suppress(AgentError):  # `rollback_clones` has got the error
-        _read_and_keep(system, _usable(items), clone_all, rollback_clones)
+    try:
+        _read_and_keep(
+            system, _usable(items), partial(cloning.clone_all, system, pauses=pauses), pauses, rollback_clones
+        )
+    except AgentError:  # `rollback_clones` has got the error
+        if pauses.barrier:
+            raise
 
 
 def require_data(directory: Directory, bound_at: int, claim: str) -> None:
@@ -143,57 +157,70 @@ def _usable(items: Sequence[_Item]) -> list[_Item]:
 
 
 def _read_and_keep(
-    system: System, items: Sequence[_Item], clone_all: _CloneAll, rollback_clones: RollbackClones
+    system: System,
+    items: Sequence[_Item],
+    clone_all: _CloneAll,
+    pauses: cloning.Pauses,
+    rollback_clones: RollbackClones,
 ) -> bool:
     """Read clones of all volumes, and pass them on. Return False if the volumes must be read without clones that stay.
 
     Raises:
-        AgentError: No clone is possible, and all volumes need one.
+        AgentError: No clone is possible, and all volumes need one, or there is a barrier.
     """
     if not any(rollback_clones.wants(item.volume.name) for item in items):
         return False
     try:
         with ExitStack() as stack:
-            for item, clone in zip(items, _read_clones(system, items, clone_all, stack), strict=True):
+            clones = clone_all([(item.volume.directory, item.summary) for item in items], stack=stack)
+            with _watched(system, clones):
+                _read_clones(items, clones)
+            for item, (clone, _) in zip(items, clones, strict=True):
                 if rollback_clones.wants(item.volume.name):
                     item.pass_on(clone, rollback_clones)
     except AgentError as obstacle:
         for item in items:
             rollback_clones.refuse(item.volume.name, obstacle)
-        if all(item.is_busy for item in items):
+        if pauses.barrier or all(item.is_busy for item in items):
             raise
         return False
     return True
 
 
-def _read_clones(system: System, items: Sequence[_Item], clone_all: _CloneAll, stack: ExitStack) -> list[Clone]:
-    """Clone and read volumes. `stack` deletes the clones. Raise AgentError if no clone is possible."""
-    clones = clone_all([(item.volume.directory, item.summary) for item in items], stack=stack) if items else []
+@contextmanager
+def _watched(system: System, clones: Sequence[tuple[Clone, Scan]]) -> Iterator[None]:
     with ExitStack() as watchers:
         for clone, _ in clones:
             watchers.enter_context(clone_space.watched(system, clone.path))
-        for item, (clone, summary) in zip(items, clones, strict=True):
-            item.read_clone(clone, summary)
-    return [clone for clone, _ in clones]
+        yield
 
 
-def _read_one_moment(system: System, items: Sequence[_Item], clone_all: _CloneAll) -> bool:
+def _read_clones(items: Sequence[_Item], clones: Sequence[tuple[Clone, Scan]]) -> None:
+    for item, (clone, summary) in zip(items, clones, strict=True):
+        item.read_clone(clone, summary)
+
+
+def _read_one_moment(system: System, items: Sequence[_Item], clone_all: _CloneAll, pauses: cloning.Pauses) -> bool:
     """Read all volumes, and return False if a quiet one has become busy. Raise AgentError if no clone is possible."""
     busy = [item for item in items if item.is_busy]
-    quiet = [item for item in items if not item.is_busy]
+    # The sooner a quiet volume is read, the better is its chance to stay quiet until then.
+    quiet = sorted((item for item in items if not item.is_busy), key=lambda item: not item.is_unchanged)
+    needs_proof = bool(pauses.barrier) or any(not item.is_unchanged for item in items)
     for item in quiet:
         with item.step():
             item.settle()
     with ExitStack() as stack:
-        _read_clones(system, busy, clone_all, stack)
-    for item in _usable(quiet):
-        with item.step():
-            item.read_quiet()
-    if any(not item.is_unchanged for item in items):
-        for item in _usable(quiet):
-            with item.step():
-                item.is_busy = item.has_changed()
-    return not any(item.is_busy for item in _usable(quiet))
+        originals = [(item.volume.directory, item.summary) for item in busy]
+        clones = clone_all(originals, stack=stack) if busy or pauses.barrier else []
+        with _watched(system, clones):
+            for item in _usable(quiet):
+                with item.step():
+                    item.read_quiet()
+                    item.is_busy = needs_proof and item.has_changed()
+            if any(item.is_busy for item in _usable(quiet)):
+                return False
+            _read_clones(busy, clones)
+    return True
 
 
 def _read_without_clones(items: Sequence[_Item]) -> bool:

@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from multiprocessing.connection import Connection, wait
@@ -74,11 +75,11 @@ class Dispatcher:
             if request.name:
                 self._start(request)
             else:
-                self._cancel(request.call)
+                self._pass_on(request)
         return bool(chunk)
 
     def _start(self, request: Request) -> None:
-        source, sink = multiprocessing.Pipe(duplex=False)
+        source, sink = multiprocessing.Pipe()
         process = multiprocessing.get_context("fork").Process(target=self._work, args=(request, source, sink))
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # until the new process has its own handler
         try:
@@ -95,12 +96,18 @@ class Dispatcher:
         nothing = os.open(os.devnull, os.O_RDWR)
         for descriptor in (_INPUT, _OUTPUT, _ERRORS):
             os.dup2(nothing, descriptor)
-        Caller(request.call).answer(partial(self._carry_out, request), sink.send)
+        Caller(request.call).answer(partial(self._carry_out, request), sink)
 
-    def _cancel(self, number: int) -> None:
-        for call in self._running.values():
-            if call.response.call == number:
+    def _pass_on(self, request: Request) -> None:
+        """Cancel a running call, or give it the verdict."""
+        for pipe, call in self._running.items():
+            if call.response.call != request.call:
+                continue
+            if request.verdict is None:
                 call.process.terminate()
+            else:
+                with suppress(OSError):  # _forward() reports the end of the process
+                    pipe.send(request.verdict)
 
     def _forward(self, pipe: Connection) -> None:
         call = self._running[pipe]

@@ -46,6 +46,8 @@ def carry_out(call: Call[object], caller: Caller) -> object:
             return target_to_volume.fill(system, caller, call)
         case calls.CopyVolumes():
             return volume_to_target.copy_all(system, caller, call)
+        case calls.CopyAtBarrier(request):
+            return volume_to_target.copy_all(system, caller, request, caller.vote)
         case calls.FindClones():
             return clone_finder.find_all(system, caller, call)
         case calls.ListSetAside(claim):

@@ -7,7 +7,7 @@ import re
 import select
 import time
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import IO, cast
@@ -35,8 +35,11 @@ PATIENCE_S = 3600.0  # for which a backup command may keep its reader waiting, p
 _VANISHED = re.compile("no such file or directory|not a directory|too many levels of symbolic links|changed type")
 
 
-def copy_all(system: System, caller: Caller, request: CopyVolumes) -> dict[str, Answer]:
-    """Return NAMESPACE/CLAIM -> the answer to its task."""
+def copy_all(
+    system: System, caller: Caller, request: CopyVolumes, barrier: cloning.Barrier | None = None
+) -> dict[str, Answer]:
+    """Return NAMESPACE/CLAIM -> the answer to its task. With a barrier, raise AgentError if no clone is possible."""
+    pauses = cloning.Pauses(request.pause_s, barrier)
     wanted = [task.volume for task in request.tasks if task.keeps_clone and task.volume]
     for volume in wanted:
         set_aside.remember(system, volume.path)
@@ -44,11 +47,11 @@ def copy_all(system: System, caller: Caller, request: CopyVolumes) -> dict[str, 
         system, request.way_back, {volume.name: Directory(system, volume.path) for volume in wanted}
     )
     results: dict[str, Reading | AgentError] = {}
-    with caller.interruptible():
+    with caller.interruptible(), _recovering(pauses):
         if any(task.access for task in request.tasks):
-            results = _copy_to_target(system, caller, request, rollback_clones)
+            results = _copy_to_target(system, caller, request, pauses, rollback_clones)
         else:
-            _only_clone(system, caller, request, rollback_clones)
+            _only_clone(system, caller, request, pauses, rollback_clones)
         answers = {}
         for task in request.tasks:
             result = results.get(task.claim, "")
@@ -57,8 +60,18 @@ def copy_all(system: System, caller: Caller, request: CopyVolumes) -> dict[str, 
     return answers
 
 
+@contextmanager
+def _recovering(pauses: cloning.Pauses) -> Iterator[None]:
+    """After a failure at the barrier, let the pods recover, because the control plane's next call pauses them again."""
+    try:
+        yield
+    except AgentError:
+        time.sleep(min(max(0, pauses.next_at - time.monotonic()), cloning.LONGEST_RECOVERY_S))
+        raise
+
+
 def _copy_to_target(
-    system: System, caller: Caller, request: CopyVolumes, rollback_clones: RollbackClones
+    system: System, caller: Caller, request: CopyVolumes, pauses: cloning.Pauses, rollback_clones: RollbackClones
 ) -> dict[str, Reading | AgentError]:
     sandboxed_restic.program(system)  # before any pod is paused
     results: dict[str, Reading | AgentError] = {}
@@ -72,7 +85,7 @@ def _copy_to_target(
     readings = consistent_read.read_all(
         system,
         _volumes(system, list(tasks.values())),
-        request.pause_s,
+        pauses,
         lambda view: _read(system, caller, tasks[view.volume.name], view),
         rollback_clones,
         partial(make_room, system, lambda: verified_copies.digests(system, identity(system).node)),
@@ -81,13 +94,15 @@ def _copy_to_target(
     return results
 
 
-def _only_clone(system: System, caller: Caller, request: CopyVolumes, rollback_clones: RollbackClones) -> None:
+def _only_clone(
+    system: System, caller: Caller, request: CopyVolumes, pauses: cloning.Pauses, rollback_clones: RollbackClones
+) -> None:
     for task in request.tasks:
         if task.command and _keeps_output(system, task, rollback_clones):
             with suppress(AgentError):  # the update may repair the application, so its files are cloned instead
                 _copy_output(system, caller, task, task.command, rollback_clones)
     volumes = [volume for volume in _volumes(system, request.tasks) if rollback_clones.wants(volume.name)]
-    consistent_read.keep_all(system, volumes, request.pause_s, rollback_clones)
+    consistent_read.keep_all(system, volumes, pauses, rollback_clones)
 
 
 def _keeps_output(system: System, task: Task, rollback_clones: RollbackClones) -> bool:

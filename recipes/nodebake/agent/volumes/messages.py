@@ -23,13 +23,15 @@ class Request:
 
     Attributes:
         call: A number that tells this call from the others that are running.
-        name: The name of a class in calls.py, or "" to cancel the call with this number.
+        name: The name of a class in calls.py, or "" for a line about the running call with this number.
         fields: The fields of that class.
+        verdict: The answer to the running call's last vote, or None to cancel that call.
     """
 
     call: int
     name: str = ""
     fields: Json = field(default_factory=dict, repr=False)
+    verdict: bool | None = None
 
 
 @dataclass(frozen=True)
@@ -42,6 +44,8 @@ class Response:
         note: Describes the current step for the operator.
         result: The fields of the answer.
         error: Why the call has failed.
+        votes: Counts the times that the call has come to the barrier. See backup/instant.py.
+        vote: The last vote.
     """
 
     call: int = 0
@@ -49,6 +53,8 @@ class Response:
     note: str = ""
     result: Json | None = None
     error: str = ""
+    votes: int = 0
+    vote: bool = False
 
     @property
     def is_final(self) -> bool:

@@ -6,96 +6,29 @@ import mmap
 import os
 import random
 import re
-import shutil
 import signal
 import stat
 import subprocess
 import sys
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from nodebake.agent.host.files import write_atomic
-from nodebake.agent.host.system import System
 from nodebake.agent.volume_service import consistent_read, containers
 from nodebake.agent.volume_service.cloner import clone_space, cloning, freezer
 from nodebake.agent.volume_service.cloner.clone import Clone
 from nodebake.agent.volumes import file_copy, scan
-from nodebake.agent.volumes.directory import Directory
 from nodebake.protocol import paths
 from nodebake.protocol.backups.claims import Kind
-from nodebake.protocol.errors import AgentError
-from tests.support.backup import local_volumes
 from tests.support.backup.local_volumes import container, is_frozen, wait
+from tests.support.backup.reading_node import COUNTER, IDLE, new_node
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("root")]
 
-IDLE = "import time; print(flush=True); time.sleep(600)"
-# Writes a counter to one place after the other, also through mmap. At any moment, the places differ by at most one.
-COUNTER = """
-import itertools, mmap, os, time
-def create(name):
-    file = os.open(name, os.O_RDWR | os.O_CREAT)
-    os.write(file, b"0".zfill(16) + os.urandom(4 << 20))
-    return file
-first, second, third = map(create, ("first", "second", "third"))
-mapped = mmap.mmap(second, 16)
-print(flush=True)
-for number in itertools.count():
-    text = b"%016d" % number
-    os.pwrite(first, text, 0)
-    mapped[:] = text
-    os.pwrite(third, text, 0)
-    time.sleep(0.001)
-"""
 IGNORE_INODES = ("--ignore-inode", "--ignore-ctime")
-
-
-class Node:
-    """A machine with a disk, and a reader that keeps what it has seen."""
-
-    def __init__(self, system, disk):
-        self.system = system
-        self.disk = disk
-        self.views = []
-        self.copies = []
-        self.during_read = lambda view: None
-        self.pod = {"metadata": {"namespace": "shop", "name": "db-0"}, "spec": {"containers": [{"name": "db"}]}}
-
-    def volume(self, name="data", parent=None):
-        (self.disk / name).mkdir(exist_ok=True)
-        path = os.path.normpath(f"/disk/{name}")
-        write_atomic(self.system.path(paths.DECLARED_VOLUMES), f"RequiresMountsFor={path}\n")
-        facts = (parent.fingerprint, parent.kind == Kind.LIVE_FILES) if parent else ("", False)
-        return consistent_read.Volume(f"pv-{name}", Directory(self.system, path), *facts, 0)
-
-    def read(self, view):
-        self.views.append(view)
-        self.during_read(view)
-        self.copies.append(self.system.path(f"copy-{len(self.copies)}"))
-        shutil.copytree(view.path, self.copies[-1], symlinks=True, ignore=lambda *_: view.excluded)
-        return str(self.copies[-1])
-
-    def copy(self, name="data", parent=None, pause_s=20):
-        [reading] = consistent_read.read_all(self.system, [self.volume(name, parent)], pause_s, self.read)
-        if isinstance(reading, AgentError):
-            raise reading
-        return reading
-
-    def clones(self):
-        return list(self.disk.rglob("clone"))
-
-
-@contextmanager
-def new_node(tmp_path, monkeypatch, kind):
-    with local_volumes.disk(tmp_path / "disk", kind) as disk:
-        node = Node(System(tmp_path), disk)
-        (disk / "data").mkdir()
-        monkeypatch.setattr(containers, "pods_of", lambda *_: [node.pod])
-        monkeypatch.setattr(cloning, "_RECOVERY_S", 0)
-        yield node
 
 
 @pytest.fixture
@@ -168,7 +101,7 @@ def test_the_volumes_of_a_group_share_one_pause_and_a_quiet_one_is_not_cloned(no
     volumes = [node.volume(name) for name in ("data", "log", "pictures")]
     (node.disk / "pictures/cat").write_text("cat")
     with container(node.system, node.disk / "data", COUNTER), container(node.system, node.disk / "log", COUNTER):
-        readings = consistent_read.read_all(node.system, volumes, 20, node.read)
+        readings = consistent_read.read_all(node.system, volumes, cloning.Pauses(20), node.read)
     assert [reading.kind for reading in readings] == [Kind.PAUSED_FILES, Kind.PAUSED_FILES, Kind.IDLE_FILES]
     assert len(pauses(caplog)) == 1
 
@@ -275,7 +208,7 @@ def test_without_a_pause_volumes_that_are_read_at_different_moments_are_not_cons
     volumes = [node.volume("data"), node.volume("log")]
     node.during_read = write_to_the_other_volume
     with container(node.system, node.disk / "data", IDLE):
-        readings = consistent_read.read_all(node.system, volumes, 0, node.read)
+        readings = consistent_read.read_all(node.system, volumes, cloning.Pauses(0), node.read)
     assert [(reading.kind, reading.fingerprint) for reading in readings] == [(Kind.LIVE_FILES, "")] * 2
 
 
@@ -289,7 +222,7 @@ def test_a_second_pause_waits_until_the_probes_have_succeeded(node, monkeypatch)
     node.during_read = lambda _: (node.disk / "log/note").touch()  # so the quiet volume needs a clone too
     with container(node.system, node.disk / "data", IDLE):
         (node.disk / "data/note").touch()
-        readings = consistent_read.read_all(node.system, volumes, 20, node.read)
+        readings = consistent_read.read_all(node.system, volumes, cloning.Pauses(20), node.read)
     assert [reading.kind for reading in readings] == [Kind.PAUSED_FILES] * 2
     assert began_at[1] - began_at[0] > 3
 
@@ -353,7 +286,7 @@ def test_a_damaged_clone_is_not_taken_for_a_copy(node, cause):
 def test_a_lost_volume_fails_alone(node):
     volumes = [node.volume("data"), node.volume("log")]
     (node.disk / "data").rmdir()
-    lost, other = consistent_read.read_all(node.system, volumes, 5, node.read)
+    lost, other = consistent_read.read_all(node.system, volumes, cloning.Pauses(5), node.read)
     assert "the volume's data is gone" in str(lost)
     assert other.is_empty
 

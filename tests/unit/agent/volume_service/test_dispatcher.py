@@ -25,6 +25,14 @@ from nodebake.agent.volumes import messages
 def carry_out(request, caller):
     if request.fields["action"] == "die":
         os.kill(os.getpid(), 9)
+    if request.fields["action"] == "vote":
+        return {"verdicts": [caller.vote(is_ready, int) for is_ready in (True, False, True)]}
+    if request.fields["action"] == "lose patience":
+        try:
+            caller.vote(True, sys.exit)
+        except SystemExit:
+            pathlib.Path("gave up").touch()
+        return {"verdict": caller.vote(False, int)}
     if request.fields["action"] == "hang":
         try:
             with caller.interruptible():
@@ -70,6 +78,27 @@ def test_a_call_that_hangs_dies_or_is_cancelled_leaves_the_others_alone(tmp_path
             hanging.result()
         assert (tmp_path / "cleaned up").exists(), "the next call could find the volume locked"
         assert channel.call(Act("answer"), int) == first
+
+
+def test_each_vote_gets_its_verdict(tmp_path):
+    vote = Mock(side_effect=[False, True, True])
+    with closing(Channel(service(tmp_path), "worker-1")) as channel:
+        assert channel.call(Act("vote"), int, vote) == {"verdicts": [False, True, True]}
+    assert [call.args for call in vote.call_args_list] == [(True,), (False,), (True,)]
+
+
+@pytest.mark.parametrize(("late_verdict", "expected"), [(True, [True, False]), (False, [True])])
+def test_a_node_whose_pause_has_ended_at_the_barrier_stays_in_step(tmp_path, late_verdict, expected):
+    votes = []
+
+    def vote(is_ready):
+        wait_for(tmp_path / "gave up")
+        votes.append(is_ready)
+        return is_ready and late_verdict
+
+    with closing(Channel(service(tmp_path), "worker-1")) as channel:
+        assert channel.call(Act("lose patience"), int, vote) == {"verdict": False}
+    assert votes == expected
 
 
 @pytest.mark.slow

@@ -76,10 +76,10 @@ class Node:
         ]
         kept_clones = RollbackClones(self.system, way_back, {view.name: view.directory for view in views})
         if read is None:
-            consistent_read.keep_all(self.system, views, 20, kept_clones)
+            consistent_read.keep_all(self.system, views, cloning.Pauses(20), kept_clones)
             return [kept_clones.results[view.name] for view in views]
         make_room = partial(rollback_clones.make_room, self.system, lambda: self.copies)
-        readings = consistent_read.read_all(self.system, views, 20, read, kept_clones, make_room)
+        readings = consistent_read.read_all(self.system, views, cloning.Pauses(20), read, kept_clones, make_room)
         return [kept_clones.results[view.name] for view in views], readings
 
     def take_output(self, path, chunks, subdirectory="", store=None):

@@ -120,6 +120,10 @@ def _of_target(status: TargetStatus) -> Iterator[Problem]:
         reason = f"{names[0]}: {status.unsaved[names[0]]}"
         text = f"the objects of {abbreviate(names)} are not saved as they should be. {reason}. {RETRY}"
         yield Problem(Kind.BACKUP, names, text)
+    if names := sorted(status.mixed):
+        reason = f"{names[0]}: {status.mixed[names[0]]}"
+        text = f"the last backup of {abbreviate(names)} is not from one instant. {reason}. {RETRY}"
+        yield Problem(Kind.BACKUP, names, text)
     if names := sorted(status.untended):
         reason = status.untended[names[0]]
         yield Problem(Kind.BACKUP, [], f"the daily maintenance of the backup target has failed: {reason}. {_CHECK}")

@@ -2,6 +2,9 @@
 
 Nearly everything is copied while the containers run. The pause only catches up with their last changes, and is tried
 only if a trial run has been fast enough. The clone is then what the disk would have after a power cut at that moment.
+
+With a barrier, several nodes make each attempt in step, and none resumes its containers before all have paused theirs.
+An attempt ends for all of them with the first verdict that is False.
 """
 
 from __future__ import annotations
@@ -9,7 +12,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,6 +23,7 @@ from nodebake.protocol.types import Json
 
 from ...host.system import System, run_checked
 from ...volumes import scan
+from ...volumes.calls import NOT_ALL_READY
 from ...volumes.directory import Directory
 from ...volumes.scan import Scan
 from .. import containers, headroom
@@ -36,7 +40,7 @@ _FASTEST = 10e9  # bytes per second that a machine may be able to compare
 _PAUSES = 3
 _UPDATES_IN_PAUSE = 4  # the second one finds no change, unless somebody else writes
 _RECOVERY_S = 11  # between two pauses, unless a probe needs longer
-_LONGEST_RECOVERY_S = 600  # the control plane ends a copy that makes no progress
+LONGEST_RECOVERY_S = 600  # the control plane ends a copy that makes no progress
 _UNPAUSED_S = 3600  # the time limit if no container has to wait
 _CHECK_S = 0.05
 _PROGRESS_S = 10
@@ -44,6 +48,14 @@ _BLOCK_BYTES = 4096  # for each entry, even if it shares its data
 _COMMAND = "give the pod a backup command"
 
 MakeRoom = Callable[[Path, int, int], None]  # tries to free bytes and inodes on the disk of a directory
+Barrier = Callable[[bool, Callable[[], None]], bool]  # Caller.vote()
+
+
+class _NotAllReady(AgentError):
+    """This node could go on, but another one has voted against the attempt."""
+
+    def __init__(self) -> None:
+        super().__init__(NOT_ALL_READY)
 
 
 @dataclass
@@ -52,11 +64,17 @@ class Pauses:
 
     Attributes:
         limit_s: The longest pause that the namespace allows.
+        barrier: Keeps this node in step with the others, or None if its volumes are copied by themselves.
         next_at: The monotonic time before which no further pause may begin.
     """
 
     limit_s: float
+    barrier: Barrier | None = None
     next_at: float = 0.0
+
+    def agree(self, *, is_ready: bool = True, check: Callable[[], None] = lambda: None) -> bool:
+        """Wait until all nodes have come here, and return whether all are ready. `check` may raise an error."""
+        return self.barrier(is_ready, check) if self.barrier else is_ready
 
 
 def clone_all(
@@ -78,9 +96,9 @@ def clone_all(
     Raises:
         AgentError: No clone is possible. The error has the reason and the remedies.
     """
-    job = _Job(system, [directory for directory, _ in originals], pauses)
+    job = _Job(system, originals, pauses)
     try:
-        job.prepare([summary for _, summary in originals], stack, make_room)
+        job.prepare(stack, make_room)
         return list(zip(job.clones, job.finish(), strict=True))
     except OSError as error:
         raise AgentError(f"a clone has failed ({error})", "Check the volume's disk") from error
@@ -92,32 +110,38 @@ def write_back(directory: Directory) -> None:
 
 
 class _Job:
-    """The clones of volumes that share a pause."""
+    """The clones of volumes that share a pause. A quiet volume needs no pause, as long as it stays quiet."""
 
-    def __init__(self, system: System, directories: Sequence[Directory], pauses: Pauses) -> None:
+    def __init__(self, system: System, originals: Sequence[tuple[Directory, Scan]], pauses: Pauses) -> None:
         self._system = system
-        self._directories = directories
+        self._originals = originals
         self._pauses = pauses
         self._checked_at = 0.0
         self._logged_at = time.monotonic()
-        self._listing_s = 0.0
-        self._is_quiet = False
+        self._busy = {position for position, (_, summary) in enumerate(originals) if not summary.is_quiet}
+        self._summaries = [summary for _, summary in originals]
         self.clones: list[Clone] = []
+
+    @property
+    def _quiet(self) -> set[int]:
+        return set(range(len(self._originals))) - self._busy
+
+    @property
+    def _listing_s(self) -> float:
+        return sum(self._originals[position][1].duration_s for position in self._busy)
 
     @property
     def _shares_data(self) -> bool:
         return all(clone.shares_data for clone in self.clones)
 
-    def prepare(self, summaries: Sequence[Scan], stack: ExitStack, make_room: MakeRoom | None) -> None:
+    def prepare(self, stack: ExitStack, make_room: MakeRoom | None) -> None:
         """Copy everything while the containers run, unless a clone is hopeless."""
-        if any(summary.count > scan.MAX_FILES for summary in summaries):
+        if any(summary.count > scan.MAX_FILES for summary in self._summaries):
             raise AgentError(f"the volume has more than {scan.MAX_FILES} files", _COMMAND.capitalize())
-        self._listing_s = sum(summary.duration_s for summary in summaries)
-        self._is_quiet = all(summary.is_quiet for summary in summaries)
-        limit_s, remedy = self._limit(None if self._is_quiet else self._pods_of(self._writers()))
+        limit_s, remedy = self._limit(self._pods_of(self._writers()))
         if 2 * self._listing_s > limit_s:
             raise _too_slow(2 * self._listing_s, limit_s, remedy)
-        for directory, summary in zip(self._directories, summaries, strict=True):
+        for directory, summary in self._originals:
             clone = Clone(
                 directory.path, directory.excluded, stack.enter_context(clone_space.reserved(directory)), stack
             )
@@ -127,53 +151,66 @@ class _Job:
                 make_room(clone.path, size, summary.count)
             if headroom.is_short(self._system, clone.path, size, summary.count):
                 raise self._no_room()
-        least_s = 0 if self._shares_data else sum(summary.busy_size for summary in summaries) / _FASTEST
+        least_s = 0 if self._shares_data else sum(summary.busy_size for summary in self._summaries) / _FASTEST
         if least_s > limit_s:
             raise _too_slow(least_s, limit_s, self._with_xfs(remedy))
         self._write_back()
-        self._update(_LONGEST_WRITE_S, self._check_space)
+        self._update(self._busy | self._quiet)
 
     def finish(self) -> list[Scan]:
-        """Catch up during a pause, and return the summaries of that moment. Volumes that stay quiet need no pause."""
+        """Catch up during a pause, and return the summaries of that moment."""
+        self._pauses.agree()  # another node may need much longer for its preparation
         self._write_back()  # the clone's own dirty pages would keep the disk busy during the pause
-        summaries = self._update(_LONGEST_WRITE_S, self._check_space)
-        if self._is_quiet and not any(clone.changes for clone in self.clones):
-            return summaries
+        if self._busy or self._pauses.barrier:
+            self._busy |= self._update(self._busy | self._quiet)
         pauses = 0
         for _ in range(_TRIALS):
             self._let_pods_recover()
+            self._pauses.agree()
             writers = self._writers()
             pods = self._pods_of(writers)
             limit_s, remedy = self._limit(pods)
             began_at = time.monotonic()
-            self._update(_LONGEST_WRITE_S, self._check_space)
+            self._update(self._busy)
             expected_s = time.monotonic() - began_at + self._listing_s
-            failure = _too_slow(expected_s, limit_s, self._with_xfs(remedy))
+            fits = expected_s <= limit_s
+            failure = _NotAllReady() if fits else _too_slow(expected_s, limit_s, self._with_xfs(remedy))
             if expected_s > _HOPELESS * limit_s:
                 break
-            if expected_s > limit_s:
+            if not self._pauses.agree(is_ready=fits):
                 continue
+            pauses += bool(self._busy)
             try:
-                if summaries := self._catch_up(writers, limit_s):
-                    return summaries
-                failure = AgentError(
-                    "a process that is not one of the claim's containers keeps writing", f"Stop it, or {_COMMAND}"
-                )
-            except freezer.TimeIsUp as error:
-                failure = AgentError(error.problem, self._with_xfs(remedy))
+                problem = self._attempt(writers, limit_s, remedy)
+                if self._pauses.agree(is_ready=problem is None):
+                    return self._summaries
+                failure = problem or _NotAllReady()
+            except _NotAllReady as error:
+                failure = error
             finally:
                 if pods is not None:
                     self._pauses.next_at = time.monotonic() + max([_RECOVERY_S, *map(containers.recovery_s, pods)])
-            pauses += 1
             if pauses == _PAUSES:
                 break
             log.info("%s; trying again", failure.problem)
         raise failure
 
+    def _attempt(self, writers: Sequence[Container], limit_s: float, remedy: str) -> AgentError | None:
+        """Bring all clones to one moment, or return why that has failed. Raise _NotAllReady."""
+        try:
+            if not self._catch_up(writers, limit_s):
+                problem = "a process that is not one of the claim's containers keeps writing"
+                return AgentError(problem, f"Stop it, or {_COMMAND}")
+        except freezer.TimeIsUp as error:
+            return AgentError(error.problem, self._with_xfs(remedy))
+        changed = self._update(self._quiet)
+        self._busy |= changed
+        return AgentError("a quiet volume has begun to change", "Try again") if changed else None
+
     def _let_pods_recover(self) -> None:
         """Wait until the probes have succeeded since the last pause. Otherwise their failures would add up."""
         wait_s = self._pauses.next_at - time.monotonic()
-        if wait_s > _LONGEST_RECOVERY_S:
+        if wait_s > LONGEST_RECOVERY_S:
             raise AgentError(
                 f"a clone needs another pause, which the probes allow only after {wait_s:.0f} s",
                 f"Lower periodSeconds in the probes, or {_COMMAND}",
@@ -182,30 +219,28 @@ class _Job:
             self._check_space()
             time.sleep(_CHECK_S)
 
-    def _catch_up(self, writers: Sequence[Container], limit_s: float) -> list[Scan]:
-        """Return the summaries once an update has found no change, or [] if the changes do not end."""
+    def _catch_up(self, writers: Sequence[Container], limit_s: float) -> bool:
+        """Return True once an update of the busy clones has found no change, or False if the changes do not end."""
         with freezer.paused(self._system, [writer.cgroup for writer in writers], limit_s) as pause:
-
-            def check() -> None:
-                pause.check()
-                self._check_space()
-
-            changed_at = time.time_ns()
+            paused_at = time.time_ns()
+            scan.wait_for_tick(paused_at)
+            if not self._pauses.agree(check=pause.check):
+                raise _NotAllReady
             for _ in range(_UPDATES_IN_PAUSE):
-                scan.wait_for_tick(changed_at)
-                summaries = self._update(0, check)
-                if not any(clone.changes for clone in self.clones):
+                changed = self._update(self._busy, pause)
+                changed_at = max((self._summaries[position].changed_at for position in self._busy), default=0)
+                if not changed:
                     break
-                changed_at = max(summary.changed_at for summary in summaries)
-            else:
-                summaries = []
+                scan.wait_for_tick(changed_at)
         if writers:
             pods = ", ".join(sorted({f"{writer.namespace}/{writer.pod}" for writer in writers}))
             log.info("paused %s for %.2f s", pods, pause.elapsed_s)
-        return summaries
+        # After a later change, the clones are of one moment, but no longer of the moment of the other nodes.
+        return not changed and (changed_at <= paused_at or not self._pauses.barrier)
 
     def _writers(self) -> list[Container]:
-        return containers.writing_to(self._system, [directory.path for directory in self._directories])
+        directories = [self._originals[position][0].path for position in self._busy]
+        return containers.writing_to(self._system, directories) if directories else []
 
     def _pods_of(self, writers: Sequence[Container]) -> list[Json] | None:
         return containers.pods_of(self._system, writers) if writers else None
@@ -222,11 +257,20 @@ class _Job:
         remedy = f"Allow a longer pause with the annotation {claims.PAUSE} on the namespace, or {_COMMAND}"
         return self._pauses.limit_s, remedy
 
-    def _update(self, margin_s: float, check: Callable[[], None]) -> list[Scan]:
-        return [clone.update(margin_s, check) for clone in self.clones]
+    def _update(self, positions: Collection[int], pause: freezer.Pause | None = None) -> set[int]:
+        """Update some of the clones, and return those that have changed."""
+
+        def check() -> None:
+            if pause:
+                pause.check()
+            self._check_space()
+
+        for position in sorted(positions):
+            self._summaries[position] = self.clones[position].update(0 if pause else _LONGEST_WRITE_S, check)
+        return {position for position in positions if self.clones[position].changes}
 
     def _write_back(self) -> None:
-        for directory in self._directories:
+        for directory, _ in self._originals:
             write_back(directory)
 
     def _check_space(self) -> None:
