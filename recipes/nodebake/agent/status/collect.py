@@ -23,6 +23,7 @@ from ..host.system import System
 from ..host.systemd import Unit
 from ..kube import api_servers
 from ..volume_service import set_aside_expiry, volume_watch
+from ..volume_service.cloner import freezer
 from ..volumes import set_aside_list
 from ..volumes.set_aside_list import Listing
 from . import addons, apparmor, certificates, cluster_objects, endpoints, etcd_disk, first_boot, health, target
@@ -115,7 +116,7 @@ def gather(system: System, now: datetime | None = None) -> Status:
     if "kubelet.service" in unit_names:
         status.warnings += apparmor.warnings(system)
         status.warnings += data_disks.warnings(system)
-        status.problems += volume_watch.problems(system) + set_aside_expiry.problems(system)
+        status.problems += volume_watch.problems(system) + set_aside_expiry.problems(system) + freezer.problems(system)
         status.set_aside = set_aside_list.of_machine(system)
     _check_etcd(system, status, unit_names)
     _check_cluster_objects(system, status)
