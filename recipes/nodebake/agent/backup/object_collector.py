@@ -177,7 +177,7 @@ class Collector:
         try:
             for item in items:
                 collection.note_owner(item)
-                if _is_needed(item):
+                if self._is_saved(item):
                     collection.add(item)
         except TimeoutError:
             self._silent.add(resource)
@@ -187,6 +187,15 @@ class Collector:
         has_items = len(collection.items) > count
         if has_items and (definition := get_object(self._api, f"{_DEFINITIONS}/{resource.name}")):
             collection.add(definition)
+
+    def _is_saved(self, item: Json) -> bool:
+        if (item["apiVersion"], item["kind"]) != ("v1", "PersistentVolumeClaim"):
+            return _is_needed(item)
+        # A claim's data is copied even while a pod delays its deletion. Most claims need no request.
+        if not claims.is_ephemeral(item, []):
+            return True
+        path = f"{_NAMESPACES}/{item['metadata']['namespace']}/pods/{claims.owning_pod(item)}"
+        return not claims.is_ephemeral(item, filter(None, [get_object(self._api, path)]))
 
     def _listed(self, collection: _Collection, resource: _Resource, namespace: str) -> Iterator[Json]:
         deadline = time.monotonic() + _LIST_S
@@ -255,8 +264,6 @@ def _is_needed(item: Json) -> bool:
     owners = metadata.get("ownerReferences") or ()
     if any(owner.get("kind") == "Pod" for owner in owners):
         return False
-    if kind == ("v1", "PersistentVolumeClaim"):  # its data is copied, even while a pod delays its deletion
-        return True
     if metadata.get("deletionTimestamp") or _LEADER in claims.annotations_of(item):
         return False
     if kind == ("v1", "Secret"):  # its controller would generate a new password, which the restored data lacks

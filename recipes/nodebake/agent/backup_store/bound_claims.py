@@ -35,6 +35,7 @@ class Result:
         unfinished_since: The beginning of the attempts whose data the next attempt can use, or 0.
         interval_s: The seconds between the copies of the claim's namespace, or 0 if they are unknown.
         has_predecessor: The target's index, which lacks the copies of 0.4.0, has data of another claim of this name.
+        predecessor_copied: The time of the last such copy. Version 0.5.0 does not record it.
     """
 
     attempted: float = 0
@@ -46,6 +47,7 @@ class Result:
     unfinished_since: float = 0
     interval_s: float = 0
     has_predecessor: bool = False
+    predecessor_copied: float = 0
 
 
 _RESULTS = Reader(dict[str, Result], f"the volume's annotation {RESULT}", "The next copy replaces the annotation")
@@ -103,15 +105,15 @@ def read(api: Api, has_target: bool, pods: Mapping[str, Iterable[Json]] | None =
             by_namespace[manifest["metadata"]["namespace"]].append(manifest)
     found = []
     for namespace, manifests in by_namespace.items():
-        users = _by_claim(_pods(api, namespace) if pods is None else pods.get(namespace, ()))
-        found += [_claim(item, volumes[item["spec"]["volumeName"]], users, has_target) for item in manifests]
+        known = _Pods(_pods(api, namespace) if pods is None else pods.get(namespace, ()), manifests)
+        found += [_claim(item, volumes[item["spec"]["volumeName"]], known, has_target) for item in manifests]
     return sorted(found, key=lambda claim: claim.name)
 
 
 def refreshed(api: Api, claim: Claim) -> Claim:
     """Return a claim with its present volume and pods."""
     volume = api.call("GET", f"{VOLUMES}/{claim.volume['metadata']['name']}")
-    return _claim(claim.manifest, volume, _by_claim(_pods(api, claim.namespace)), True)
+    return _claim(claim.manifest, volume, _Pods(_pods(api, claim.namespace), [claim.manifest]), True)
 
 
 def record_result(api: Api, claim: Claim, result: Result) -> None:
@@ -126,17 +128,27 @@ def _pods(api: Api, namespace: str) -> Iterable[Json]:
     return api.items(f"/api/v1/namespaces/{namespace}/pods")
 
 
-def _by_claim(pods: Iterable[Json]) -> dict[str, list[Json]]:
-    """Return the name of a claim -> the pods that use the claim."""
-    users = defaultdict(list)
-    for pod in pods:
-        sources = filter(None, (volume.get("persistentVolumeClaim") for volume in pod["spec"].get("volumes", ())))
-        for name in {source["claimName"] for source in sources}:  # a pod can name one claim thousands of times
-            users[name].append(pod)
-    return users
+class _Pods:
+    """The pods of a namespace that matter for some claims.
+
+    Attributes:
+        users: The name of a claim -> the pods that use the claim.
+        owners: The name of a pod that owns a claim -> a list with that pod, if it exists.
+    """
+
+    def __init__(self, pods: Iterable[Json], manifests: Iterable[Json]) -> None:
+        self.users: dict[str, list[Json]] = defaultdict(list)
+        self.owners: dict[str, list[Json]] = {claims.owning_pod(manifest): [] for manifest in manifests}
+        for pod in pods:
+            sources = filter(None, (volume.get("persistentVolumeClaim") for volume in pod["spec"].get("volumes", ())))
+            for name in {source["claimName"] for source in sources}:  # a pod can name one claim thousands of times
+                self.users[name].append(pod)
+            if pod["metadata"]["name"] in self.owners:
+                self.owners[pod["metadata"]["name"]].append(pod)
 
 
-def _claim(manifest: Json, volume: Json, users: dict[str, list[Json]], has_target: bool) -> Claim:
-    pods = users.get(manifest["metadata"]["name"], [])
-    coverage = claims.coverage(manifest, pods, is_local=LocalVolume.of(volume) is not None, has_target=has_target)
-    return Claim(claims.name_of(manifest), manifest, volume, pods, coverage)
+def _claim(manifest: Json, volume: Json, pods: _Pods, has_target: bool) -> Claim:
+    users = pods.users[manifest["metadata"]["name"]]
+    related = [*users, *pods.owners[claims.owning_pod(manifest)]]
+    coverage = claims.coverage(manifest, related, is_local=LocalVolume.of(volume) is not None, has_target=has_target)
+    return Claim(claims.name_of(manifest), manifest, volume, users, coverage)

@@ -118,13 +118,15 @@ def result_for(claim: Claim, listed: Sequence[Copy]) -> Result:
         return Result()
     last = copies[-1]
     good = last_good([copy for copy in copies if copy.is_consistent], last.name)
+    earlier = [copy for copy in listed if copy.name == claim.name and copy.uid != claim.uid and not copy.is_empty]
     return Result(
         attempted=last.time.timestamp(),
         copied=last.time.timestamp(),
         is_consistent=last.is_consistent,
         last_good=good.describe() if good else "",
         doubt=last.doubt,
-        has_predecessor=any(copy.name == claim.name and copy.uid != claim.uid and not copy.is_empty for copy in listed),
+        has_predecessor=bool(earlier),
+        predecessor_copied=earlier[-1].time.timestamp() if earlier else 0,
     )
 
 

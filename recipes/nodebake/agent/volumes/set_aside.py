@@ -16,6 +16,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from datetime import datetime
 from itertools import islice
 from pathlib import Path
 from urllib.parse import quote, unquote
@@ -71,6 +72,13 @@ class Entry:
     def is_deleted(self) -> bool:
         """True for the data of a deleted claim."""
         return self.name.startswith(DELETED)
+
+    @property
+    def deleted_at(self) -> float:
+        """For the data of a deleted claim, the time of the deletion in seconds since 1970. Otherwise 0."""
+        with suppress(ValueError):
+            return datetime.fromisoformat(self.name.removeprefix(DELETED).partition("-")[0]).timestamp()
+        return 0
 
     @property
     def way_back(self) -> int | None:

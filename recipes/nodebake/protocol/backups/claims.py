@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -16,6 +16,7 @@ from enum import StrEnum
 from pathlib import PurePosixPath
 
 from ..kubernetes.quantities import to_bytes
+from ..kubernetes.workloads import controller_of
 from ..types import Json
 from . import intervals
 
@@ -124,17 +125,38 @@ def pause_s(namespace: Json) -> float:
     return int(text[:-1])
 
 
-def coverage(claim: Json, pods: Iterable[Json], *, is_local: bool, has_target: bool) -> Coverage:
+def owning_pod(claim: Json) -> str:
+    """Return the name of the pod that controls a claim, or ""."""
+    owner = controller_of(claim)
+    return str(owner.get("name", "")) if owner.get("kind") == "Pod" else ""
+
+
+def is_ephemeral(claim: Json, pods: Iterable[Json]) -> bool:
+    """Return whether a claim is a pod's `ephemeral` volume, whose claim Kubernetes names POD-VOLUME.
+
+    The owner alone proves nothing: a StatefulSet or an operator can give any claim to a pod. If `pods` lack the owner,
+    the claim is being deleted with it, and the name decides.
+    """
+    owner = owning_pod(claim)
+    name = claim["metadata"]["name"]
+    if not owner or not name.startswith(f"{owner}-"):
+        return False
+    pod = next((pod for pod in pods if pod["metadata"].get("name") == owner), None)
+    return pod is None or any(
+        "ephemeral" in volume and f"{owner}-{volume['name']}" == name for volume in pod["spec"].get("volumes") or ()
+    )
+
+
+def coverage(claim: Json, pods: Collection[Json], *, is_local: bool, has_target: bool) -> Coverage:
     """Return how a claim is copied.
 
     Args:
         claim: The claim.
-        pods: The pods of its namespace.
+        pods: At least the pods that use the claim, and the pod that owns it.
         is_local: Its volume has the type `local`, and is a file system.
         has_target: The cluster has a backup target.
     """
-    is_ephemeral = any(owner.get("kind") == "Pod" for owner in claim["metadata"].get("ownerReferences") or ())
-    if is_ephemeral or annotations_of(claim).get(ENABLED) == "false":
+    if is_ephemeral(claim, pods) or annotations_of(claim).get(ENABLED) == "false":
         return Coverage(Method.OPTED_OUT)
     if not has_target:
         return Coverage(Method.NONE, "the cluster has no backup target")

@@ -63,8 +63,8 @@ def test_a_starting_pod_keeps_its_command_unless_another_runs() -> None:
 
 def test_without_a_target_only_claims_that_want_a_backup_are_unprotected() -> None:
     assert cover(pod(), has_target=False) == claims.Coverage(Method.NONE, "the cluster has no backup target")
-    for metadata in ({"annotations": {claims.ENABLED: "false"}}, {"ownerReferences": [{"kind": "Pod"}]}):
-        assert cover(claim={"metadata": {"name": "data", **metadata}}, has_target=False).method == Method.OPTED_OUT
+    opted_out = {"metadata": {"name": "data", "annotations": {claims.ENABLED: "false"}}}
+    assert cover(claim=opted_out, has_target=False).method == Method.OPTED_OUT
 
 
 def test_only_writable_mounts_make_a_writer() -> None:
