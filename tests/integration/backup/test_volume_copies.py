@@ -573,7 +573,8 @@ def test_the_copies_of_0_4_keep_their_place_also_after_a_rollback(disk_site: Sit
                 destination.run("init")
             archive = subprocess.check_output(["tar", "-C", directory, "-c", "."])
             tags = {"claim": "shop/files", "uid": uid, "kind": "idle-files", "run": str(number)}
-            return destination.save([archive], "shop_files.tar", tags)
+            destination.save([archive], "shop_files.tar", tags)
+            return destination.snapshots("latest")[0]["short_id"]
 
     before_update = copy_as_0_4(1)
     assert choose(site) == before_update

@@ -1,7 +1,9 @@
 """A real S3 server: SeaweedFS, with one bucket, and one key that can neither create nor delete buckets."""
 
+import hashlib
 import json
 import os
+import re
 import signal
 import subprocess
 from collections.abc import Sequence
@@ -31,7 +33,10 @@ class Server:
         login = {"accessKey": USER, "secretKey": PASSWORD}
         actions = [f"{action}:backups" for action in ("List", "Read", "Write")]
         users = folder / "users.json"
-        users.write_text(json.dumps({"identities": [{"name": USER, "credentials": [login], "actions": actions}]}))
+        owner = {"name": "owner", "credentials": [{"accessKey": "owner", "secretKey": "owner"}], "actions": ["Admin"]}
+        users.write_text(
+            json.dumps({"identities": [{"name": USER, "credentials": [login], "actions": actions}, owner]})
+        )
         options = [f"-dir={folder}", f"-ip={address}", "-master.volumeSizeLimitMB=64", "-volume.max=32", "-s3"]
         options += [f"-s3.config={users}", f"-s3.cert.file={self.ca}", f"-s3.key.file={key}"]
         self._enter = enter
@@ -56,9 +61,26 @@ class Server:
         change = "-readOnly" if is_full else "-delete"
         self._shell(f"fs.configure -locationPrefix=/buckets/backups/ {change} -apply")
 
+    def lock_objects(self) -> None:
+        """Enable versioning and object lock for good. Nobody can then delete a new version for a day."""
+        self._shell("s3.bucket.lock -name backups -enable")
+        rule = "<Rule><DefaultRetention><Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule>"
+        content = f"<ObjectLockEnabled>Enabled</ObjectLockEnabled>{rule}"
+        self._as_owner("PUT", "object-lock", f"<ObjectLockConfiguration>{content}</ObjectLockConfiguration>")
+
+    def versions(self) -> set[str]:
+        """Return the names of the objects that have a version, including the deleted ones."""
+        return set(re.findall(r"<Version>.*?<Key>(.*?)</Key>", self._as_owner("GET", "versions")))
+
     def close(self) -> None:
         os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
+
+    def _as_owner(self, method: str, subresource: str, body: str = "") -> str:
+        options = ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", "owner:owner", "--cacert", self.ca]
+        options += ["--header", f"x-amz-content-sha256: {hashlib.sha256(body.encode()).hexdigest()}"]
+        url = f"https://{self._address}:{_PORT}/backups?{subresource}="
+        return self._run("curl", "-qfsS", "--noproxy", "*", *options, "--request", method, "--data", body, url)
 
     def _shell(self, command: str) -> None:
         self._run(_WEED, "shell", f"-master={self._address}:9333", stdin=f"{command}\n")

@@ -63,7 +63,7 @@ def read(contents: Contents) -> Catalog:
     unread_ids: set[str] = set()
     moments, errors = recovered(contents)
     copies += [copy_of(contents, moment, *moment.entries) for moment in moments]
-    catalog.problems += [error.problem for error in errors]
+    catalog.problems += [error.problem for error in errors.values()]
     for key in contents.keys:
         repository = key.of_cluster(contents.target)
         if repository.name in contents.files:
@@ -133,18 +133,18 @@ def repository_named(contents: Contents, name: str) -> Repository:
     return replace(repository, stop=contents.lease.should_end if contents.lease else None)
 
 
-def recovered(contents: Contents) -> tuple[list[Moment], list[RepositoryError]]:
-    """Return a moment for each snapshot of the repositories that the index has lost, and the errors of reading them."""
+def recovered(contents: Contents) -> tuple[list[Moment], dict[str, RepositoryError]]:
+    """Return a moment for each snapshot of the repositories that the index has lost, and name -> error for failures."""
     known = {entry.repository for _, entry in contents.index.entries()} | set(contents.index.awaited)
     entries = []
-    errors = []
+    errors = {}
     for name in sorted(contents.files.keys() - known):
         is_readable = "/" in name and digest_in(name) not in contents.unknown_keys and "config" in contents.files[name]
         if is_readable and contents.snapshots(name):
             try:
                 entries += [_entry_of(name, snapshot) for snapshot in repository_named(contents, name).snapshots()]
             except RepositoryError as error:
-                errors.append(error)
+                errors[name] = error
     entries.sort(key=lambda entry: entry.time)
     moments = [Moment(contents.next_run(), item.claim.partition("/")[0], item.time, entries=[item]) for item in entries]
     return moments, errors

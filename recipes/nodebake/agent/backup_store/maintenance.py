@@ -101,7 +101,7 @@ def of_cluster(contents: Contents, claim_uids: Collection[str], *, is_thorough: 
         has_no_copy = name in contents.index.awaited or not contents.snapshots(name)
         if has_no_copy and name not in listed and name.partition("/")[2] not in claim_uids:
             contents.require_lease()
-            contents.target.rclone("delete from", "purge", contents.target.path(name))
+            contents.target.rclone("delete from", "purge", contents.target.path(f"{name}/"))
             del contents.files[name]
     awaited = [name for name in contents.index.awaited if contents.files.get(name)]
     contents.change(lambda index: replace(index, awaited=awaited, checked={**index.checked, CLUSTER: time.time()}))
@@ -142,7 +142,7 @@ def prune(contents: Contents, repository: Repository) -> None:
     """Delete the data that no snapshot needs. Repacking writes before it deletes, so that comes second."""
     repair.unlock(contents, repository)
     # Of data that is stored twice, restic keeps either copy. A node could have forged one, to destroy the other.
-    if "duplicates:" in repository.run("prune", "--dry-run", "--verbose", "--max-repack-size=0"):
+    if repository.has_duplicates():
         repair.check(contents, repository, "1/1")
     if repository.name in contents.index.damaged:
         return

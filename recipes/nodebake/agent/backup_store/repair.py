@@ -32,8 +32,8 @@ def prepare(contents: Contents, repository: Repository, *, is_unfinished: bool) 
         try:
             unlock(contents, repository)
             repository.run("repair", "index", "--quiet")
-        except RepositoryError as error:
-            if not error.cannot_open:
+        except RepositoryError:
+            if not repository.cannot_open():
                 raise
         else:
             return
@@ -61,8 +61,10 @@ def check(contents: Contents, repository: Repository, subset: str) -> None:
     log.info("checking the repository %s, and reading part %s of its data", repository.name, subset)
     try:
         broken_packs = repository.check(subset)
-    except RepositoryError as error:
-        if not error.cannot_open:
+        if broken_packs is not None and not was_damaged:  # a short outage looks like damage, but only once
+            broken_packs = repository.check(subset)
+    except RepositoryError:
+        if not repository.cannot_open():
             raise
         if not was_damaged:
             contents.change(partial(_marked, repository.name, True))  # the claim's next copy begins a new repository
@@ -95,7 +97,7 @@ def _set_aside(contents: Contents, repository: Repository) -> None:
     if target.find(f"{repository.name}/**"):
         name = f"{repository.name}{UNREADABLE}{datetime.now(UTC):%Y%m%d-%H%M%S}"
         log.warning("cannot open the repository %s. Renaming it to %s, and beginning a new one", repository.name, name)
-        target.rclone("rename at", "move", target.path(repository.name), target.path(name))
+        target.rclone("rename at", "move", target.path(f"{repository.name}/"), target.path(f"{name}/"))
         contents.unreadable.add(name)
 
 

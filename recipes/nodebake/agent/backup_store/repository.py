@@ -15,11 +15,14 @@ import hashlib
 import json
 import os
 import re
+import tempfile
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
+from itertools import pairwise
+from pathlib import Path
 from typing import IO
 from urllib.parse import quote, unquote
 
@@ -35,19 +38,17 @@ from ..volumes.program import Program
 REMEDY = f"Read {paths.RUNBOOK}/back-up.md"
 VOLUME = "/volume"  # the place of a claim's files in a snapshot
 # restic repeats a failed request for 15 minutes, with growing pauses. A pause of 10 s means a lasting fault.
+# The message only shortens the wait: without it, the lack of progress ends restic.
 _LASTING_FAULT = re.compile(rb"retrying after (\d\d[\d.]*s|\d+m\d)")
-_CANNOT_OPEN = re.compile("wrong password or no key found|config or key .* is damaged|maximum number of keys")
+_OPEN = ("cat", "--no-lock", "config")
+_NOT_OPENED = (1, 10, 12)  # restic's exit codes for a failure, a missing `config`, and no key that fits
+_SHORTEST_CONFIG = 32  # bytes of a nonce and a signature. With fewer, restic crashes as if it had no memory
 # restic stores a snapshot only if this program succeeds. The second pipe confirms that the first one had all data.
 _CONFIRMED_INPUT = ("/bin/sh", "-c", 'cat "/dev/fd/$0" && read -r _ < "/dev/fd/$1"')
 
 
 class RepositoryError(AgentError):
     """restic has failed. The reason is in the target or the repository, and not in the data."""
-
-    @property
-    def cannot_open(self) -> bool:
-        """True if the repository's configuration or its keys are damaged."""
-        return bool(_CANNOT_OPEN.search(self.problem))
 
 
 @dataclass(frozen=True)
@@ -118,8 +119,32 @@ class Repository:
         except RepositoryError:
             if not summary.get("num_errors"):
                 raise
+            self.run(*_OPEN)  # the summary also counts an error if the target cannot be reached
             return list(summary.get("broken_packs") or ())
         return None
+
+    def cannot_open(self) -> bool:
+        """Return True if the configuration or the keys are damaged. Raise AgentError if they cannot be fetched.
+
+        restic has the same exit code for most damage as for an outage, so it is tried on a local copy of these files.
+        """
+        with tempfile.TemporaryDirectory() as folder:
+            selection = ("--include=/config", "--include=/keys/*")
+            self.target.rclone("read from", "copy", *selection, self.target.path(f"{self.name}/"), folder)
+            config = Path(folder, "config")
+            if not any(Path(folder).iterdir()):  # the whole target may have vanished
+                return False
+            if config.exists() and config.stat().st_size < _SHORTEST_CONFIG:
+                return True
+            command = [str(self._program), "--no-cache", f"--repo={folder}", *_OPEN]
+            with closing(Program(command, self._environment(), must_progress=True)) as restic:
+                return restic.wait() in _NOT_OPENED
+
+    def has_duplicates(self) -> bool:
+        """Return whether the index lists any data twice."""
+        with self._running(["list", "--no-lock", "blobs"]) as restic:
+            hashes = sorted(map(hash, restic.output))  # the lines themselves would need much more memory
+        return any(first == second for first, second in pairwise(hashes))
 
     @contextmanager
     def dump(self, snapshot: str, path: str) -> Iterator[IO[bytes]]:
@@ -134,8 +159,8 @@ class Repository:
             while restic.output.read(1 << 20):  # a reader of tar archives stops before the padding
                 pass
 
-    def save(self, chunks: Iterable[bytes], file_name: str, tags: Mapping[str, str]) -> str:
-        """Store a file as a snapshot, and return the snapshot's short ID.
+    def save(self, chunks: Iterable[bytes], file_name: str, tags: Mapping[str, str]) -> None:
+        """Store a file as a snapshot.
 
         No snapshot is written if `chunks` raises an error, or if this process is killed.
 
@@ -156,15 +181,17 @@ class Repository:
                     data.writelines(chunks)
                     data.close()
                     confirmation.write(b"complete\n")
-                summary = restic.output.read().decode(errors="replace")
-        return str(re.findall(r"snapshot (\w+) saved", summary)[-1])
+                restic.output.read()
+
+    @property
+    def _program(self) -> Path:
+        return self.target.system.path(f"{paths.PROGRAMS}/restic")
 
     @contextmanager
     def _running(
         self, arguments: Sequence[str], descriptors: Sequence[int] = (), directory: str = "/"
     ) -> Iterator[Program]:
-        program = str(self.target.system.path(f"{paths.PROGRAMS}/restic"))
-        command = ["env", f"--chdir={directory}", program, "--no-cache", *arguments]
+        command = ["env", f"--chdir={directory}", str(self._program), "--no-cache", *arguments]
         variables = self._environment()
         restic = Program(command, variables, descriptors=descriptors, fatal=_LASTING_FAULT, must_progress=True)
         with closing(restic), _killed_by(self.stop, restic):

@@ -123,7 +123,7 @@ class _Bucket:
 
     def listing(self, kind: str) -> dict[str, int]:
         if kind == "locks":  # another machine may have added one
-            locks = {f"locks/{name}": size for name, size in self._list("locks").items()}
+            locks = {f"locks/{name}": size for name, size in self._list("locks/").items()}
             self._known().update(locks)
             return locks
         return {name: size for name, size in self._known().copy().items() if name.startswith(f"{kind}/")}

@@ -142,8 +142,9 @@ def _opened(target: Target, api: Api, own_lease: lease.Lease) -> Contents:
     names = [key.of_cluster(target).name for key in contents.keys]
     earlier = {snapshot for name in names for snapshot in contents.snapshots(name)}
     moments, errors = catalog.recovered(contents)
-    for error in errors:
-        if not error.cannot_open:  # once the repository has a listed copy, its other snapshots would count as forged
+    for name, error in errors.items():
+        # Once the repository has a listed copy, its other snapshots would count as forged.
+        if not catalog.repository_named(contents, name).cannot_open():
             raise error
         log.warning("%s", error)
     if moments or earlier != contents.index.earlier.keys() or not contents.is_stored:

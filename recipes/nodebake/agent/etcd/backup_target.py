@@ -33,7 +33,8 @@ REMEDY = f"Read {paths.RUNBOOK}/back-up.md"
 _OPTIONS = ("--quiet", "--retries=1", "--low-level-retries=3", "--contimeout=20s", "--timeout=2m")
 # With SSE-KMS, an ETag looks like an MD5 sum but is none, and rclone would delete each upload as corrupt. The server
 # still refuses a damaged upload, because rclone sends the header Content-MD5 with each file.
-_BUCKET_OPTIONS = ("--ignore-checksum",)
+# A bucket's own purge also deletes earlier versions, which protect against a stolen key, and which object lock keeps.
+_BUCKET_OPTIONS = ("--ignore-checksum", "--disable=Purge")
 _DISK_S = 120  # for one system call
 _GLANCE_S = 2
 # Other files get lower numbers. So the path of a closed Target never leads to a directory of the boot disk.
@@ -60,16 +61,22 @@ class Target:
     disk: Path | None
 
     def path(self, name: str = "") -> str:
-        """Return rclone's name for a file or a directory."""
-        return f"target:{Path(identity(self.system).cluster, name)}"
+        """Return rclone's name for a file, or for a directory if `name` is empty or ends with a slash.
+
+        Without that slash, rclone asks the server, and a versioned bucket of SeaweedFS 4.18 calls a directory a file.
+        """
+        return f"target:{identity(self.system).cluster}/{name}"
 
     def command(self, *arguments: str) -> list[str]:
         """Return the whole command line of rclone."""
         # Variables of root's shell could set a proxy, or any option of rclone.
         program = ["env", "-i", "HOME=/", str(self.system.path(f"{paths.PROGRAMS}/rclone"))]
         options = [f"--config={_configuration(self.system)}", *_OPTIONS]
-        options += [f"--alias-remote={self.disk}"] if self.disk else _BUCKET_OPTIONS
-        return [*program, *options, *arguments]
+        if self.disk:
+            return [*program, *options, f"--alias-remote={self.disk}", *arguments]
+        bucket = settings(self.system)["target"]["remote"]  # the alias would drop the slash after a directory
+        resolved = [f"{bucket}/{word.partition(':')[2]}" if word.startswith("target:") else word for word in arguments]
+        return [*program, *options, *_BUCKET_OPTIONS, *resolved]
 
     def rclone(self, action: str, *arguments: str) -> str:
         """Run rclone and return its output, or raise AgentError with the text "cannot ACTION the backup target"."""

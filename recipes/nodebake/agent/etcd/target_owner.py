@@ -58,6 +58,6 @@ def set_aside(target: Target, now: datetime) -> str:
         if owner:
             target.rclone("write to", "copyto", target.path(_INSTALLATION), f"target:{name}/{_INSTALLATION}")
         target.write(_INSTALLATION, f"{_MOVING}{name}")
-    target.rclone("rename at", "move", f"--exclude=/{_INSTALLATION}", target.path(), f"target:{name}")
+    target.rclone("rename at", "move", f"--exclude=/{_INSTALLATION}", target.path(), f"target:{name}/")
     target.rclone("delete from", "deletefile", target.path(_INSTALLATION))
     return name
