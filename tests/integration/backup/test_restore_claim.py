@@ -50,6 +50,7 @@ from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 from tests.support import samples
+from tests.support.applications import operators
 from tests.support.backup import backup_programs, volume_nodes, volume_site
 from tests.support.kubernetes.plane import Stand, begun, eventually, is_ready
 from tests.support.machines.layout import on_loopback
@@ -502,6 +503,37 @@ def test_the_node_reports_a_lost_volume_until_it_is_restored(site: Site) -> None
     assert not problems()
     assert len(changes) == 2
     assert site.text("elsewhere") == "changed"
+
+
+def test_a_lost_instance_of_an_operator_gets_a_new_claim_or_its_copy_but_no_empty_volume(site: Site) -> None:
+    api = site.stand.admin
+    site.join()
+    operators.define(api)
+    owner = operators.create(api, "shop", "pg", 1)
+    for name in ("pg-1", "pg-1-wal"):
+        site.claim(name)
+        api.call("PATCH", restore.claim_path(f"shop/{name}"), {"metadata": {"ownerReferences": [owner]}}, kind=MERGE)
+    spec = pod_with("pg-1")
+    spec["volumes"].append({"name": "wal", "persistentVolumeClaim": {"claimName": "pg-1-wal"}})
+    metadata = {"name": "pg-1", "labels": {"app": "pg-1"}, "ownerReferences": [owner]}
+    api.call("POST", f"{SHOP}/pods", {"metadata": metadata, "spec": spec})
+    watcher = volume_watch.Watcher(site.system, NODE, lambda: None)
+
+    def problems() -> str:
+        site.system.path(f"{paths.KUBELET_DATA}/pods/{time.monotonic_ns()}").mkdir(parents=True)
+        watcher.reconcile()
+        return "\n".join(volume_watch.problems(site.system))
+
+    assert not problems()
+    subprocess.run(["rm", "-r", site.directory("pg-1")], check=True)
+    remedy = "let the operator copy it: kubectl -n shop delete pvc/pg-1 pvc/pg-1-wal pod/pg-1"
+    eventually(lambda: remedy in problems(), "the node reports the claim", 20)
+    assert "--empty" not in problems() and "`kubectl nodebake restore shop/pg-1`" in problems()
+    with pytest.raises(AgentError, match=f"(?s)would not fill an empty volume.*{remedy}"):
+        run("shop/pg-1", "--empty", "--yes")
+    assert not site.directory("pg-1").exists()
+    run("shop/pg-1", "--yes")
+    assert site.text("pg-1") == "saved" and not problems()
 
 
 def test_a_site_restore_ends_the_pods_that_run_on_the_data_of_an_empty_cluster(site: Site) -> None:

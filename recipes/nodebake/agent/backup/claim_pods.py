@@ -14,7 +14,7 @@ from http import HTTPStatus
 
 from nodebake.protocol.backups import claims
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.kubernetes.workloads import controller_of
+from nodebake.protocol.kubernetes.workloads import controller_of, owner_of
 from nodebake.protocol.types import Json
 
 from ..host.log import abbreviate, printable
@@ -53,7 +53,7 @@ def needed_by(pod: Json) -> Iterator[str]:
 def workload_of(api: Api, pod: Json) -> str:
     """Return the kind and the name of the object that manages a pod, for the operator."""
     namespace = pod["metadata"]["namespace"]
-    owner = controller_of(pod) or {"kind": "Pod", "name": pod["metadata"]["name"]}
+    owner = owner_of(pod) or {"kind": "Pod", "name": pod["metadata"]["name"]}
     if path := _owner_path(pod, "apps/v1", "ReplicaSet"):
         owner = controller_of(get_object(api, path)) or owner
     return printable(f"{owner['kind']} {namespace}/{owner['name']}", 400)
@@ -64,12 +64,12 @@ def require_replaceable(api: Api, pods: Sequence[Json], names: Collection[str]) 
     for pod in pods:
         namespace = pod["metadata"]["namespace"]
         name = pod["metadata"]["name"]
-        if _has_started(pod) and not controller_of(pod) and not _is_deleted(pod):
+        if _has_started(pod) and not owner_of(pod) and not _is_deleted(pod):
             raise AgentError(
                 f"the pod {name} uses the claim, and no workload would create that pod again",
                 f"Save its manifest if you need it, and run: kubectl -n {namespace} delete pod {name}",
             )
-    owners = {pod["metadata"]["uid"]: pod["metadata"]["name"] for pod in pods if controller_of(pod)}
+    owners = {pod["metadata"]["uid"]: pod["metadata"]["name"] for pod in pods if owner_of(pod)}
     for namespace in _namespaces(names):
         for claim in api.items(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims"):
             if claims.name_of(claim) not in names:
@@ -90,7 +90,7 @@ def require_replaceable(api: Api, pods: Sequence[Json], names: Collection[str]) 
 
 def stop(api: Api, names: Collection[str]) -> None:
     """End the pods of held volumes, and wait until they have shut down. Each pod gets its own grace period."""
-    pods = list(filter(controller_of, find(api, names)))
+    pods = list(filter(owner_of, find(api, names)))
     for pod in pods:
         _end(api, pod)
     seconds = max((pod["spec"].get("terminationGracePeriodSeconds", 30) for pod in pods), default=0) + _LATE_S
@@ -111,7 +111,7 @@ def renew_waiting(api: Api, names: Collection[str]) -> None:
     """
     for namespace in _namespaces(names):
         own = [name for name in names if name.startswith(f"{namespace}/")]
-        if pods := [pod for pod in find(api, own) if controller_of(pod) and not _has_started(pod)]:
+        if pods := [pod for pod in find(api, own) if owner_of(pod) and not _has_started(pod)]:
             with _without_new_pods(api, namespace):
                 for pod in pods:
                     _end(api, pod)

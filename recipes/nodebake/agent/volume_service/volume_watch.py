@@ -16,6 +16,7 @@ from urllib.parse import quote, urlencode
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.kubernetes import workloads
 from nodebake.protocol.types import Json
 
 from ..host.files import write_atomic
@@ -64,6 +65,7 @@ class Watcher:
         self._pods_changed_at = 0
         self._due = 0.0
         self._volumes: dict[_Use, LocalVolume | None] = {}
+        self._claims: dict[str, Json] = {}
         self.awaited: set[str] = set()
 
     def reconcile(self) -> float:
@@ -87,14 +89,17 @@ class Watcher:
         with connect_as_node(self._system) as connection:
             response = connection.exchange("GET", f"/api/v1/pods?{query}", limit=None)
             clock_offset = parsedate_to_datetime(response.date).timestamp() - time.monotonic()
-            uses = [use for pod in json.loads(response.checked())["items"] for use in _claims_of(pod)]
+            uses = {use: pod for pod in json.loads(response.checked())["items"] for use in _claims_of(pod)}
+            self._claims = {use.claim: self._claims[use.claim] for use in uses if use.claim in self._claims}
             self._volumes = {use: self._volumes[use] for use in uses if use in self._volumes}
             for use in set(uses) - set(self._volumes):
                 with suppress(ApiError, LookupError):  # the claim is missing or not bound yet
                     self._volumes[use] = self._look_up(connection, use)
         volumes = {use.claim: volume for use, volume in self._volumes.items() if volume}
         now = clock_offset + time.monotonic()
-        lost = {claim: line for claim in sorted(volumes) if (line := self._problem(claim, volumes[claim], now))}
+        rebuilds = {use.claim: self._command_to_rebuild(use.claim, pod) for use, pod in uses.items()}
+        checked = ((claim, self._problem(claim, volumes[claim], now, rebuilds[claim])) for claim in sorted(volumes))
+        lost = {claim: line for claim, line in checked if line}
         self.awaited = {volumes[claim].path for claim in lost}
         lines = list(lost.values())
         if "".join(lines) != (self._system.text(paths.LOST_VOLUMES) or ""):
@@ -102,10 +107,15 @@ class Watcher:
             self._on_change()
         return not lines and set(uses) == set(self._volumes)
 
+    def _command_to_rebuild(self, claim: str, pod: Json) -> str:
+        is_operated = workloads.custom_owner(self._claims.get(claim, {}))
+        return workloads.command_to_rebuild(pod, self._claims.values()) if is_operated else ""
+
     def _look_up(self, connection: Connection, use: _Use) -> LocalVolume | None:
         """Return a claim's volume if it is on this node. Raise ApiError or LookupError unless the claim is bound."""
         namespace, _, name = use.claim.partition("/")
         claim = _get_bound(connection, f"namespaces/{namespace}/persistentvolumeclaims/{name}")
+        self._claims[use.claim] = claim
         volume = LocalVolume.of(_get_bound(connection, f"persistentvolumes/{claim['spec']['volumeName']}"))
         # A tenant can send a pod to any node. There, the path of its volume may belong to somebody else.
         if volume is None or volume.node != self._node:
@@ -120,7 +130,7 @@ class Watcher:
             log.warning("cannot record the volume %s: %s", volume.path, error)
         return volume
 
-    def _problem(self, claim: str, volume: LocalVolume, now: float) -> str:
+    def _problem(self, claim: str, volume: LocalVolume, now: float, rebuild: str = "") -> str:
         """Review a volume, and return a line if pods cannot have it."""
         try:
             directory = Directory(self._system, volume.path)
@@ -142,10 +152,7 @@ class Watcher:
                     f" To give up: kubectl nodebake restore {claim} --cancel\n"
                 )
             if directory.is_lost(volume.bound_at):
-                return (
-                    f"the data of the claim {claim} is gone. Restore it, or accept an empty volume with --empty:"
-                    f" kubectl nodebake restore {claim}\n"
-                )
+                return f"the data of the claim {claim} is gone. {workloads.lost_data_remedy(claim, rebuild)}\n"
         except OSError as error:  # the volumes on other disks must still be released
             log.warning("cannot check the volume %s: %s", volume.path, error)
         return ""

@@ -2,11 +2,12 @@
 
 The rules follow `kubectl rollout status` (k8s.io/kubectl, pkg/polymorphichelpers/rollout_status.go). In addition, a Job
 has to complete, and nothing is expected of a paused Deployment or a suspended Job. Objects are the API server's.
+The agent's custom_workloads.py gives a custom resource the form of a Deployment, so that the same rules apply.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
@@ -124,6 +125,32 @@ def custom_owner(item: Json) -> Json:
     return {}
 
 
+def owner_of(pod: Json) -> Json:
+    """Return the reference to the owner that would create a pod again, or {}."""
+    return controller_of(pod) or custom_owner(pod)
+
+
+def command_to_rebuild(pod: Json, claims: Iterable[Json]) -> str:
+    """Return the command after which an operator creates an instance again, or "" unless it owns the pod and a claim.
+
+    An operator fills only a new claim. In an empty volume of an existing claim, the instance would never start.
+    """
+    owner = custom_owner(pod).get("uid")
+    used = [volume.get("persistentVolumeClaim", {}).get("claimName") for volume in pod["spec"].get("volumes", ())]
+    owned = [claim["metadata"]["name"] for claim in claims if owner and custom_owner(claim).get("uid") == owner]
+    names = " ".join(f"pvc/{name}" for name in sorted(set(owned).intersection(used)))
+    return f"kubectl -n {pod['metadata']['namespace']} delete {names} pod/{pod['metadata']['name']}" if names else ""
+
+
+def lost_data_remedy(claim: str, rebuild: str) -> str:
+    """Return what to do about a claim NAMESPACE/CLAIM whose data is gone. `rebuild` is from command_to_rebuild()."""
+    restore = f"kubectl nodebake restore {claim}"
+    if rebuild:
+        alone = f"An only instance needs `{restore}`"
+        return f"{alone}. If another instance has the data, let the operator copy it: {rebuild}"
+    return f"Restore it, or accept an empty volume with --empty: {restore}"
+
+
 def seconds(timestamp: str | None) -> float:
     """Return an RFC 3339 timestamp in seconds since 1970, or 0 if it is missing."""
     return datetime.fromisoformat(timestamp).timestamp() if timestamp else 0
@@ -144,7 +171,7 @@ def is_held_by(offline: Collection[str], workload: Json, pods: Sequence[Json]) -
     status = workload["status"]
     stranded = [pod for pod in pods if pod["spec"].get("nodeName") in offline]
     failing = [pod for pod in pods if pod["spec"].get("nodeName") not in offline and not is_serving(pod)]
-    if workload["kind"] in ("StatefulSet", "DaemonSet"):  # one stranded pod can stop the update of all others
+    if workload["kind"] not in ("Deployment", "Job"):  # one stranded pod can stop the update of all others
         is_observed = status.get("observedGeneration", 0) >= workload["metadata"]["generation"]
         has_all_pods = len(pods) >= count_pods(workload).wanted + status.get("numberMisscheduled", 0)
         return bool(stranded) and is_observed and has_all_pods and not failing
@@ -203,6 +230,8 @@ def explain(workload: Json, pods: Sequence[Json], offline: Collection[str] = ())
     if workload["kind"] == "Job":
         return "not complete"
     ready, wanted = count_pods(workload)
+    if len(pods) >= wanted and (objection := condition(workload, "Ready", "False")):  # of a custom resource
+        return str(objection["reason"])
     return f"{ready} of {wanted} pods are updated and available"
 
 
@@ -227,7 +256,7 @@ def condition(item: Json, name: str, value: str = "True") -> Json:
 
 
 def _owner(pod: Json) -> tuple[str, str] | None:
-    owner = controller_of(pod)
+    owner = owner_of(pod)
     return (owner["kind"], owner["name"]) if owner else None
 
 

@@ -1,4 +1,4 @@
-"""Find the workloads of the whole cluster that are not ready, or that keep crashing. Each kind takes one list."""
+"""Find the workloads of the whole cluster that are not ready, or that keep crashing."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from nodebake.protocol.kubernetes import workloads
 from nodebake.protocol.types import Json
 
 from ...host.log import printable
+from ...kube import custom_workloads
 from ...kube.client import Api
 from .overview import Kind, Problem
 
@@ -24,7 +25,7 @@ class Running:
     """The state of the cluster's workloads.
 
     Attributes:
-        workloads: The objects of KINDS.
+        workloads: The objects of KINDS, and CustomWorkload.summary of each custom resource that wants pods.
         pods_with_claims: Namespace -> its pods that use a claim.
         namespaces: The namespaces that have a workload, or a pod that should keep running.
         problems: One for each failing workload. The pods of any other controller count as one workload.
@@ -41,21 +42,29 @@ def read(api: Api, now: float) -> Running:
     running = Running(list(_workloads(api)))
     running.namespaces = {item["metadata"]["namespace"] for item in running.workloads}
     troubled = defaultdict(list)
+    operated = []
     for pod in api.items("/api/v1/pods"):  # a large cluster's pods do not fit into memory together
         namespace = pod["metadata"]["namespace"]
         pod["metadata"].pop("managedFields", None)
         if any("persistentVolumeClaim" in volume for volume in pod["spec"].get("volumes", ())):
             running.pods_with_claims[namespace].append(pod)
+        if workloads.custom_owner(pod):
+            operated.append(pod)
         kind, name = workloads.workload_of(pod)
         if kind != "Job" and claims.is_active(pod):
             running.namespaces.add(namespace)
-            if not workloads.is_serving(pod) or _crash(pod, now):
+            if _is_troubled(pod, now):
                 troubled[namespace, kind, name].append(pod)
     reasons = {}
     for item in running.workloads:
         key = item["metadata"]["namespace"], item["kind"], item["metadata"]["name"]
-        pods = troubled.pop(key, [])
-        reasons[key] = workloads.explain(item, pods) if workloads.count_pods(item).missing else _failure(pods, now)
+        reasons[key] = _reason(item, troubled.pop(key, []), now)
+    for owner in custom_workloads.read(api, pods=operated).values():
+        if owner.pods or owner.replicas:
+            running.workloads.append(owner.summary)
+            running.namespaces.add(owner.namespace)
+            troubled.pop((owner.namespace, owner.kind.partition(".")[0], owner.name), None)
+            reasons[owner.namespace, owner.kind, owner.name] = _reason(owner.summary, owner.pods, now)
     for key, pods in troubled.items():
         reasons[key] = _failure([pod for pod in pods if _has_had_its_time(pod, now)], now)
     running.problems = [_problem(*key, reasons[key]) for key in sorted(reasons) if reasons[key]]
@@ -69,6 +78,16 @@ def _workloads(api: Api) -> Iterator[Json]:
             item["metadata"].pop("managedFields", None)
             del item["spec"]["template"]
             yield {**item, "apiVersion": version, "kind": kind}
+
+
+def _reason(workload: Json, pods: Sequence[Json], now: float) -> str:
+    if workloads.count_pods(workload).missing:
+        return workloads.explain(workload, pods)
+    return _failure([pod for pod in pods if _is_troubled(pod, now)], now)
+
+
+def _is_troubled(pod: Json, now: float) -> bool:
+    return not workloads.is_serving(pod) or bool(_crash(pod, now))
 
 
 def _crash(pod: Json, now: float) -> str:

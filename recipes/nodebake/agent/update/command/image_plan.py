@@ -17,13 +17,14 @@ from ...host.system import System
 from ...install.store import generation_store
 from ...kube import masters
 from ..coordinator import image_digests
+from .objects import changed_namespaces
 
 _HELM = "bin/helm"
 _DIGITS = 16  # of a digest, because the rollout has to fit into a ConfigMap
 
 
 class ImagePlan(NamedTuple):
-    """Rollout.images, the text for the operator, and the namespaces of the pods that run other content."""
+    """Rollout.images, the text for the operator, and the namespaces in which other content may change data."""
 
     images: dict[str, list[str]]
     lines: list[str]
@@ -55,6 +56,7 @@ def create(system: System, phase: Phase, previous: Rollout | None) -> ImagePlan:
     images = {name: sorted(set(_digests(wanted, name, system.path(paths.BLOBS)))) for name in sorted(suspects)}
     with masters.connect(system) as api:
         outdated = image_digests.outdated_pods(api, images, changed)
+        namespaces = frozenset(changed_namespaces.with_operated(api, {owner.namespace for owner in outdated}))
     changed.update(pod.image for pods in outdated.values() for pod in pods)
     lines = [f"new content under the same tag: {name}" for name in sorted(changed)]
     pulled = [name for name in sorted(changed) if wanted.blobs[wanted.names[name]].pools]
@@ -65,7 +67,6 @@ def create(system: System, phase: Phase, previous: Rollout | None) -> ImagePlan:
         if stuck := [pod for pod in pods if pod.image in pulled and pod.policy != "Always"]:
             verb = "keeps its old content until you change the tag or the pull policy"
         lines.append(f"{verb}: {owner} ({(stuck or pods)[0].image})")
-    namespaces = frozenset(owner.namespace for owner in outdated)
     return ImagePlan({name: images[name] for name in sorted(changed)}, lines, namespaces)
 
 

@@ -5,16 +5,18 @@ from __future__ import annotations
 import logging
 import re
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from http import HTTPStatus
 
-from nodebake.protocol.kubernetes.workloads import controller_of
+from nodebake.protocol.kubernetes.workloads import controller_of, count_pods, owner_of
 from nodebake.protocol.types import Json
 
 from ...host.log import printable
+from ...host.system import System
+from ...kube import custom_workloads, masters
 from ...kube.client import MERGE, METADATA_LIST, Api, ApiError, get_object
 from ...kube.resources import NAMESPACE, NODES
-from .scheduler import MAX_WORKLOADS
+from .scheduler import CUSTOM_WORKLOAD, MAX_WORKLOADS
 
 log = logging.getLogger(__name__)
 
@@ -37,19 +39,24 @@ class NodeDrain:
     come back at once, and evicting that pod too would never end. Static pods and pods of DaemonSets stay.
 
     Args:
+        system: This control plane.
         api: Client for the API server.
         name: Name of the Node, which is cordoned now.
 
     Attributes:
-        workloads: The workloads that have pods on the Node, like Rollout.workloads. The first step finds them.
+        workloads: The workloads that have pods on the Node, like Rollout.workloads. The first step completes them.
     """
 
-    def __init__(self, api: Api, name: str) -> None:
+    def __init__(self, system: System, api: Api, name: str) -> None:
+        self._system = system
         self._api = api
         self._name = name
         self._forced_at: dict[str, float] = {}  # UID of a pod -> monotonic time of its first forced step
         self._uids: set[str] | None = None  # of the pods to evict
         self.workloads: dict[str, int] = {}
+        # An operator may react to the cordon at once, and the pod that it stops must not count as already down.
+        pods = api.call("GET", "/api/v1/pods", query=_pods_query(name, "0"), accept=METADATA_LIST)["items"] or ()
+        self._count_replicas(filter(custom_workloads.key_of, pods))
         _annotate(api, name, "draining", cordon=True)
 
     def step(
@@ -98,10 +105,14 @@ class NodeDrain:
         pods = self._api.call("GET", "/api/v1/pods", query=query, accept=METADATA_LIST)["items"] or ()
         if self._uids is None:
             pods = list(filter(_is_evicted, pods))
-            keys = dict.fromkeys(_workload_key(pod) for pod in pods if not _is_nodebakes(pod))
-            self.workloads = {key: _replicas(self._api, key)[0] for key in keys if key}
+            self._count_replicas(pods)
             self._uids = {pod["metadata"]["uid"] for pod in pods}
         return [pod for pod in pods if pod["metadata"]["uid"] in self._uids]
+
+    def _count_replicas(self, pods: Iterable[Json]) -> None:
+        for key in (_workload_key(pod) for pod in pods if _is_evicted(pod) and not _is_nodebakes(pod)):
+            if key and key not in self.workloads:
+                self.workloads[key] = _replicas(self._system, self._api, key)[0]
 
     def _is_stuck(self, metadata: Json) -> bool:
         """Return whether a pod has been terminating for too long since a forced drain first saw it."""
@@ -146,7 +157,7 @@ def tenant_pods(api: Api, name: str, version: str) -> list[Json]:
 
 def has_controller(pod: Json) -> bool:
     """Return whether a workload replaces a pod after its eviction."""
-    return bool(controller_of(pod))
+    return bool(owner_of(pod))
 
 
 def release(api: Api, name: str, outcome: str) -> None:
@@ -154,10 +165,10 @@ def release(api: Api, name: str, outcome: str) -> None:
     _annotate(api, name, outcome, cordon=False)
 
 
-def has_recovered(api: Api, key: str, replicas_before: int) -> bool:
+def has_recovered(system: System, api: Api, key: str, replicas_before: int) -> bool:
     """Return whether a workload of Rollout.workloads has as many available replicas as before, or all that it wants."""
-    available, wanted = _replicas(api, key)
-    return available >= min(replicas_before, wanted)
+    available, wanted = _replicas(system, api, key)
+    return available >= (replicas_before if wanted is None else min(replicas_before, wanted))
 
 
 def zones(api: Api) -> dict[str, str]:
@@ -202,7 +213,9 @@ def _is_nodebakes(pod: Json) -> bool:
 
 
 def _workload_key(pod: Json) -> str:
-    """Return the key of a pod's workload in Rollout.workloads, or "" if the pod has no owner that reports replicas."""
+    """Return the key of a pod's workload in Rollout.workloads, or "" if the pod has no owner with replicas."""
+    if key := custom_workloads.key_of(pod):
+        return CUSTOM_WORKLOAD + key.replace("/", ":")
     owner = controller_of(pod)
     resource = _WORKLOAD_RESOURCES.get((owner.get("apiVersion", ""), owner.get("kind", "")))
     # The API server does not check the name of an owner, and a tenant may write anything there.
@@ -211,8 +224,13 @@ def _workload_key(pod: Json) -> str:
     return f"{resource}/{pod['metadata']['namespace']}/{owner['name']}"
 
 
-def _replicas(api: Api, key: str) -> tuple[int, int]:
-    """Return the available and the wanted replicas of a workload. Both are 0 if the workload does not exist."""
+def _replicas(system: System, api: Api, key: str) -> tuple[int, int | None]:
+    """Return the available replicas of a workload, and the wanted ones if it says so. Both are 0 if it is gone."""
+    if key.startswith(CUSTOM_WORKLOAD):
+        parts = key.removeprefix(CUSTOM_WORKLOAD).split(":")
+        with masters.connect(system) as privileged:  # no role can name the kinds of all operators
+            owner = custom_workloads.read(privileged, parts[1]).get("/".join(parts))
+        return (count_pods(owner.summary).ready, owner.replicas) if owner else (0, 0)
     resource, namespace, name = key.split("/")
     workload = get_object(api, f"/apis/apps/v1/namespaces/{namespace}/{resource}/{name}")
     if not workload:

@@ -15,7 +15,7 @@ from ...host.log import abbreviate, printable
 from ...host.system import System
 from ...kube import masters
 from ...kube.client import Api
-from . import image_digests, listing, newer_pods
+from . import image_digests, listing, newer_pods, operated_pods
 
 
 def held(api: Api) -> set[str]:
@@ -36,9 +36,13 @@ def release(system: System, rollout: Rollout) -> str:
         if rollout.images:
             image_digests.replace_pods(api, rollout.images, rollout.target.sequence, time.time())
         offline = listing.node_names(api).offline
-        waiting = []
+        waiting: list[str] = []
         for namespace in sorted(rollout.held_namespaces):
+            # The operators come first: once they have the earlier code, they create no newer pod.
+            waiting += operated_pods.unsettled_operators(api, namespace, rollout.started)
             waiting += newer_pods.end(api, namespace, rollout.consent, offline)
+        if not waiting or rollout.skips_objects:
+            waiting += operated_pods.end(api, rollout.held_claims, offline)
         if waiting and not rollout.skips_objects:
             return f"waiting until the withdrawn update's pods have ended: {printable(abbreviate(waiting), 400)}"
         if names := sorted(held(api).intersection(rollout.held_claims)):

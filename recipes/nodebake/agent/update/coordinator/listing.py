@@ -53,7 +53,10 @@ def with_pods(api: Api, owners: Iterable[Json]) -> Iterator[tuple[Json, list[Jso
     """
     groups = defaultdict(list)
     for workload in owners:
-        groups[workload["metadata"]["namespace"], frozenset(_labels(workload))].append(workload)
+        if "pods" in workload:  # CustomWorkload.summary
+            yield workload, workload["pods"]
+        else:
+            groups[workload["metadata"]["namespace"], frozenset(_labels(workload))].append(workload)
     for (namespace, keys), group in groups.items():
         for start in range(0, len(group), _WORKLOADS_PER_LIST):
             yield from _list_pods(api, namespace, sorted(keys), group[start : start + _WORKLOADS_PER_LIST])

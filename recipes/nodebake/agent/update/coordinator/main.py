@@ -309,12 +309,15 @@ class Coordinator:
             return seen
         keys = self._within_step(rollout.workloads)
         return replace(
-            seen, recovered={key for key in keys if drain.has_recovered(self._api, key, rollout.workloads[key])}
+            seen,
+            recovered={
+                key for key in keys if drain.has_recovered(self._system, self._api, key, rollout.workloads[key])
+            },
         )
 
     def _drain(self, rollout: Rollout, seen: Observation) -> Observation:
         for name in self._within_step(rollout.assigned(Assignment.DRAIN) - self._drains.keys()):
-            self._drains[name] = drain.NodeDrain(self._api, name)
+            self._drains[name] = drain.NodeDrain(self._system, self._api, name)
         version = drain.pods_version(self._api)
         try:
             hook = commit.running_hook(self._system, self._api)  # any Node may have the hook's pod, or its database

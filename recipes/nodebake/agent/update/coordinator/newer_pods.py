@@ -16,6 +16,7 @@ from ...controller import prune
 from ...controller.inventory import title
 from ...controller.objects import object_record
 from ...controller.objects.data_objects import DataObjects
+from ...kube import custom_workloads
 from ...kube.client import MERGE, Api, try_call
 
 _HASH = "pod-template-hash"
@@ -57,9 +58,10 @@ def end(api: Api, namespace: str, approved: Mapping[str, str], offline: Collecti
 
 
 def _is_managed(workload: Json, applied: Collection[str]) -> bool:
-    """Return whether the rollback has set a workload's template. Another workload may be in a rollout of its own."""
+    """Return whether the rollback or an operator has set a workload's template. Others may be in their own rollout."""
     is_of_helm = workload["metadata"].get("labels", {}).get("app.kubernetes.io/managed-by") == "Helm"
-    return (is_of_helm or title(workload) in applied) and not workload["spec"].get("paused")
+    is_set = is_of_helm or title(workload) in applied or workloads.custom_owner(workload)
+    return bool(is_set) and not workload["spec"].get("paused")
 
 
 def _is_left_behind(pod: Json, existing: Sequence[Json]) -> bool:
@@ -143,10 +145,11 @@ def _delete_added(
 ) -> set[tuple[str, str]]:
     """Delete the workloads that the update has added, ahead of the other removals. Return their kinds and names."""
     added = set()
+    kinds = {*_POD_OWNERS, *(owner.kind for owner in custom_workloads.read(api, namespace).values())}
     for name in record.removed:
         entry = record.entries[name]
         kind = name.partition(" ")[0]
-        if kind in _POD_OWNERS and entry.namespace == namespace and approved.get(name) == entry.uid:
+        if entry.namespace == namespace and approved.get(name) == entry.uid and kind in kinds:
             prune.delete(api, name, entry, DataObjects(api))
             added.add((kind.partition(".")[0], name.rpartition("/")[2]))
     return added

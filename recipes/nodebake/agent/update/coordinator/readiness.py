@@ -5,6 +5,9 @@ as stable as it was when the cluster left ClusterTarget.way_back. The ConfigMap 
 baseline:
 
     data.GENERATION     JSON: title -> number of missing or unstable pods, for the workloads that had any
+
+A custom resource counts with the workloads that it owns. An update of its operator restarts a tenant's resource too. So
+the rollout waits for all of them, but one that is not the target's causes only a warning.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ from ...controller.inventory import title
 from ...controller.objects import object_record
 from ...host.log import printable
 from ...host.system import System
-from ...kube import masters
+from ...kube import custom_workloads, masters
 from ...kube.client import Api, ApiError, get_object
 from ...kube.resources import CONFIG_MAPS, command_to_delete
 from . import image_digests, listing, waiting_pods
@@ -68,8 +71,9 @@ def record_baseline(system: System, current: ClusterTarget, proposed: ClusterTar
         return  # what the current target has broken must not count as already down
     try:
         with masters.connect(system) as api:
-            deployed = _deployed(api, managed_releases.get(api).releases, {})
-            unready = ((title(item.workload), item.size) for item in _shortfalls(api, deployed, time.time()))
+            groups = _watched(api, managed_releases.get(api).releases, {})  # tenants must not use up the baseline
+            shortfalls = (item for group in groups for item in _shortfalls(api, group, time.time()))
+            unready = ((title(item.workload), item.size) for item in shortfalls)
             stored = get_object(api, _PATH)
             previous = _checkpoint(current)  # the confirmation may still fail
             data = {number: text for number, text in stored.get("data", {}).items() if number == previous}
@@ -89,7 +93,8 @@ def unstable(system: System, target: ClusterTarget) -> Sequence[str]:
     """Return title and reason of the workloads that are less stable than before a finished update, or an error."""
     try:
         with masters.connect(system) as api:
-            return _check(api, target, time.time(), {}).unready
+            result = _check(api, target, time.time(), {})
+            return () if result.is_optional else result.unready
     except (AgentError, OSError) as error:
         return _unknown(error).unready
 
@@ -147,10 +152,12 @@ def _check(api: Api, target: ClusterTarget, since: float, release_titles: dict[s
     awaited = (
         releases.awaited(record.deployed.document) if record and record.deployed else managed_releases.get(api).releases
     )
-    deployed = list(_deployed(api, awaited, release_titles))
+    deployed, of_tenants = _watched(api, awaited, release_titles)
     shortfalls = list(_shortfalls(api, deployed, since))
     ready_pods = sum(workloads.count_pods(item).ready for item in deployed)
     ready_pods -= sum(len(item.unstable) for item in shortfalls)
+    required = {title(item.workload) for item in shortfalls}
+    shortfalls += _shortfalls(api, of_tenants, since)  # not in ready_pods, with which tenants could prolong the wait
     if not shortfalls:
         return Readiness(ready_pods=ready_pods)
     baseline = read_baseline(api, target)
@@ -160,12 +167,13 @@ def _check(api: Api, target: ClusterTarget, since: float, release_titles: dict[s
     kubelets = record.deployed.kubelets if record and record.deployed else {}
     expects_node = any(name not in joined and not kubelet.denied for name, kubelet in kubelets.items())
     problems = waiting_pods.machine_problems()
-    unready = []
+    unready: list[str] = []
+    optional: list[str] = []
     excused = []
     for shortfall in shortfalls:
         workload, pods, reasons = shortfall
         name = title(workload)
-        if target.is_rollback and workload["kind"] == "StatefulSet":
+        if target.is_rollback and workload["kind"] == "StatefulSet" and name in required:
             _delete_stuck_pods(api, workload, [pod for pod in pods if pod["spec"].get("nodeName") not in offline])
         # A pod that still counts as ready is not among the missing pods, so its Node excuses nothing.
         blocking = offline & {pod["spec"].get("nodeName") for pod in pods if not workloads.is_serving(pod)}
@@ -179,8 +187,10 @@ def _check(api: Api, target: ClusterTarget, since: float, release_titles: dict[s
         elif not reasons and (lacks_node or workloads.is_held_by(blocking, workload, pods)):
             excused.append(line)
         else:
-            unready.append(line)
-    return Readiness(unready, excused, ready_pods)
+            (unready if name in required else optional).append(line)
+    if optional and not unready:
+        return Readiness(optional, excused, ready_pods, is_optional=True)
+    return Readiness(unready, [*excused, *optional], ready_pods)
 
 
 def _shortfalls(api: Api, deployed: Iterable[Json], since: float) -> Iterator[_Shortfall]:
@@ -199,6 +209,39 @@ def _shortfalls(api: Api, deployed: Iterable[Json], since: float) -> Iterator[_S
             yield shortfall
 
 
+def _watched(
+    api: Api, awaited: Collection[str], release_titles: dict[str, Collection[str]]
+) -> tuple[Collection[Json], Collection[Json]]:
+    """Return the target's workloads, and those of all other custom resources. See _deployed() for the arguments."""
+    deployed = {title(item): item for item in _deployed(api, awaited, release_titles)}
+    of_tenants = []
+    if not (owners := custom_workloads.read(api).values()):
+        return deployed.values(), []
+    applied = set(object_record.get(api).wanted)
+    ignored = set(managed_releases.get(api).releases).difference(awaited)
+    for owner in owners:
+        summary = owner.summary
+        release = _release_of(summary)
+        if title(summary) in applied or (
+            release in awaited and title(summary) in _titles(api, release, release_titles)
+        ):
+            deployed |= {title(item): item for item in (summary, *owner.children)}
+        elif release not in ignored:
+            of_tenants += [summary, *owner.children]
+    return deployed.values(), [item for item in of_tenants if title(item) not in deployed]
+
+
+def _release_of(item: Json) -> str:
+    annotations = item["metadata"].get("annotations", {})
+    return f"{annotations.get('meta.helm.sh/release-namespace')}/{annotations.get('meta.helm.sh/release-name')}"
+
+
+def _titles(api: Api, release: str, release_titles: dict[str, Collection[str]]) -> Collection[str]:
+    if release not in release_titles:
+        release_titles[release] = StoredRelease(api, release).titles
+    return release_titles[release]
+
+
 def _deployed(api: Api, awaited: Collection[str], release_titles: dict[str, Collection[str]]) -> Iterator[Json]:
     """Yield the workloads among the applied objects, except pending removals, and those of the awaited releases.
 
@@ -213,16 +256,13 @@ def _deployed(api: Api, awaited: Collection[str], release_titles: dict[str, Coll
     for kind, version in workloads.API_VERSIONS.items():
         for item in api.items(f"/apis/{version}/{kind.lower()}s", labelSelector="app.kubernetes.io/managed-by=Helm"):
             workload = {**item, "apiVersion": version, "kind": kind}
-            annotations = item["metadata"].get("annotations", {})
-            namespace = annotations.get("meta.helm.sh/release-namespace")
-            release = f"{namespace}/{annotations.get('meta.helm.sh/release-name')}"
+            release = _release_of(item)
             if release not in awaited:
                 continue
+            namespace = release.partition("/")[0]
             # Any tenant can copy the annotations. The manifest is the proof, but parsing a large one is slow.
             needs_proof = workloads.count_pods(workload).missing or item["metadata"]["namespace"] != namespace
-            if needs_proof and release not in release_titles:
-                release_titles[release] = StoredRelease(api, release).titles
-            if not needs_proof or title(workload) in release_titles[release]:
+            if not needs_proof or title(workload) in _titles(api, release, release_titles):
                 yield workload
 
 

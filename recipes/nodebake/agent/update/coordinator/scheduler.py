@@ -32,6 +32,8 @@ from .transitions import move
 MAX_BATCH = 500
 MAX_WORKLOADS = 2000
 MAX_CANARIES = 20
+# Precedes KIND.GROUP:NAMESPACE:NAME in Rollout.workloads. 0.5.0 finds no such StatefulSet, and may read no other kind.
+CUSTOM_WORKLOAD = "statefulsets/custom/"
 # (role, phase) of the machines that get assignments, in this order. The emulation ends last: that cannot be undone.
 _STAGES = (
     ("etcd", Phase.READY),
@@ -80,11 +82,13 @@ class Readiness:
         unready: Title and reason of each workload that the rollout waits for.
         excused: The same for those that were already down, or that wait for an offline, cordoned or new machine.
         ready_pods: The number of updated and available pods in all workloads.
+        is_optional: Whether `unready` has only custom resources of tenants, which must not pause the rollout.
     """
 
     unready: Sequence[str] = ()
     excused: Sequence[str] = ()
     ready_pods: int = 0
+    is_optional: bool = False
 
 
 class HelmProgress(NamedTuple):
@@ -285,10 +289,12 @@ def _verify(rollout: Rollout, seen: Observation) -> Rollout:
         )
     if rollout.saves_data:
         return _save_data(_with_finished_keys(rollout), seen)
+    if seen.readiness.is_optional and rollout.waited + seen.elapsed > rollout.timeout:
+        unready = ()
     if unready and not (rollout.is_forced and rollout.has_unready_workloads):
         rollout = _with_finished_keys(rollout)
         return _wait(rollout, _Wait(WaitingFor.WORKLOADS, f"waiting until workloads are ready: {abbreviate(unready)}"))
-    if lines := [*unready, *seen.readiness.excused]:
+    if lines := [*seen.readiness.unready, *seen.readiness.excused]:
         rollout = replace(rollout, warning=_add_warning(rollout, f"not ready: {abbreviate(lines)}"))
     if (unready or rollout.skips_objects) and rollout.round >= len(rollout.rounds):
         rollout = _postpone_removals(rollout)
@@ -356,7 +362,7 @@ def _pass_deadline(rollout: Rollout, seen: Observation) -> Rollout:
         remedy = _FINISH_REMEDY if rollout.is_rollback else f"{_UNDO_REMEDY}. {_FINISH_REMEDY}"
         return transitions.pause(rollout, Trigger.PROBLEM, f"{reason}. {remedy}")
     if rollout.waiting_for == WaitingFor.WORKLOADS:  # otherwise any tenant could stop all updates
-        names = abbreviate(rollout.workloads)
+        names = _names_of(rollout.workloads)
         warning = f"evicted workloads were not available again after {rollout.deadline} s: {names}"
         message = f"continuing, although {warning}"
         return replace(rollout, workloads={}, waited=0, warning=_add_warning(rollout, warning), message=message)
@@ -475,7 +481,7 @@ def _begin_batch(rollout: Rollout, seen: Observation) -> Rollout:
     assignments = {name: _first_assignment(name, seen) for name in batch}
     can_recover = not rollout.held_claims  # the pods of held claims start only after the machines' turns
     if workloads and can_recover and Assignment.DRAIN in assignments.values():
-        message = f"waiting until evicted workloads are available again: {abbreviate(workloads)}"
+        message = f"waiting until evicted workloads are available again: {_names_of(workloads)}"
         return _wait(rollout, _Wait(WaitingFor.WORKLOADS, message))
     batch_reboots = any(seen.reports[name].needs_reboot for name in batch)
     goes_back = rollout.is_rollback and _goes_back(seen.reports[batch[0]])
@@ -490,6 +496,10 @@ def _begin_batch(rollout: Rollout, seen: Observation) -> Rollout:
     waiting = [name for name in _in_phase(seen, "worker", Phase.READY, Phase.STALE) if name not in assignments]
     rollout = replace(rollout, upcoming=tuple(_choose_batch(waiting, rollout, seen)))
     return _wait(rollout, _batch_wait(rollout, seen, None))
+
+
+def _names_of(workloads: Collection[str]) -> str:
+    return abbreviate([key.removeprefix(CUSTOM_WORKLOAD).replace(":", "/") for key in workloads])
 
 
 def _pace(batch: Sequence[str], candidates: Sequence[str], rollout: Rollout, seen: Observation) -> Pace:

@@ -48,7 +48,7 @@ def test_a_drain_sees_every_pod_that_arrived_before_the_cordon(
     spy = Mock(wraps=cluster.call)
     monkeypatch.setattr(cluster, "call", spy)
     reconcile(cluster, 2)
-    [query] = [call.kwargs["query"] for call in spy.call_args_list if call.args[1] == "/api/v1/pods"]
+    [_, query] = [call.kwargs["query"] for call in spy.call_args_list if call.args[1] == "/api/v1/pods"]
     assert (query["resourceVersionMatch"], query["resourceVersion"]) == ("NotOlderThan", "cordoned")
 
 
@@ -177,9 +177,9 @@ def test_abort_ends_a_rollout_in_every_state_without_a_coordinator(
 def test_an_abort_during_a_step_of_the_leader_leaves_no_node_cordoned(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def abort_and_drain(api: Any, name: str) -> NodeDrain:
+    def abort_and_drain(system: Any, api: Any, name: str) -> NodeDrain:
         control.abort(cluster.system)
-        return NodeDrain(api, name)
+        return NodeDrain(system, api, name)
 
     coordinator = Coordinator(cluster.system, "control-1", cluster.content)
     coordinator.reconcile()

@@ -18,7 +18,7 @@ def test_only_a_forced_drain_gives_up_a_pod_that_never_terminates(
     monkeypatch.setattr("time.monotonic", clock)
     pod = {"metadata": {"namespace": "default", "name": "stuck", "uid": "1", "deletionTimestamp": "long ago"}}
     api = Mock(call=Mock(return_value={"metadata": {}, "spec": {}, "items": [pod]}))
-    drain = NodeDrain(api, "worker-1")
+    drain = NodeDrain(Mock(), api, "worker-1")
     for seconds in (0, 30):
         clock.return_value = seconds
         assert drain.step("1", {}, is_forced=is_forced) == "waiting for the pod default/stuck to terminate"

@@ -27,7 +27,7 @@ def job_spec(image: str) -> Json:
 
 
 def api_with(**lists: list[Json]) -> Mock:
-    return Mock(items=lambda path: lists.get(path.rpartition("/")[2], []))
+    return Mock(items=lambda path, **_: lists.get(path.rpartition("/")[2], []))
 
 
 def test_the_pod_of_a_deleted_job_has_to_end() -> None:

@@ -64,6 +64,15 @@ def test_more_ready_pods_extend_the_deadline_but_a_flapping_pod_does_not(counts:
     assert rollout.state == state
 
 
+@pytest.mark.parametrize("elapsed", [10, 40, 60])
+def test_the_custom_resource_of_a_tenant_is_waited_for_but_pauses_nothing(elapsed: int) -> None:
+    seen = Observation(readiness=Readiness(["Database.example.com shop/db"], is_optional=True), elapsed=elapsed)
+    confirmed = transitions.confirm(VERIFYING, REMOVALS, 100)
+    assert advance(confirmed, seen).message == "waiting until workloads are ready: Database.example.com shop/db"
+    finished = settle(confirmed, seen)
+    assert finished.message == "finished; warning: not ready: Database.example.com shop/db"
+
+
 def test_the_keys_are_finished_after_their_steps_and_before_the_wait() -> None:
     encrypting = settle(VERIFYING, replace(UNREADY, pending="encrypting Secrets"))
     assert (encrypting.state, encrypting.keys_finished) == (RolloutState.VERIFYING, 0)
@@ -150,7 +159,7 @@ def test_a_cordon_or_a_machine_that_has_not_joined_excuses_only_add_ons(
     monkeypatch.setattr(object_record, "get", lambda api: record)
     monkeypatch.setattr(inventory_configmap, "get", lambda api: Mock(deployed=Mock(kubelets=kubelets, document=b"{}")))
     monkeypatch.setattr(readiness, "_deployed", lambda *_: [workload])
-    monkeypatch.setattr(listing, "with_pods", lambda *_: [(workload, pods)])
+    monkeypatch.setattr(listing, "with_pods", lambda _, owners: [(owner, pods) for owner in owners])
     api = Mock(items=Mock(return_value=nodes), call=Mock(return_value={}))
     result = readiness._check(api, TARGET, 0, {})
     assert (bool(result.excused), bool(result.unready)) == (is_excused, not is_excused)
@@ -202,10 +211,10 @@ def test_a_rollback_deletes_only_the_pods_that_block_a_stateful_set(monkeypatch:
     monkeypatch.setattr(managed_releases, "get", Mock())
     monkeypatch.setattr(object_record, "get", lambda api: Mock(entries={}))
     monkeypatch.setattr(readiness, "_deployed", lambda *_: [workload])
-    monkeypatch.setattr(listing, "with_pods", lambda *_: [(workload, pods)])
+    monkeypatch.setattr(listing, "with_pods", lambda _, owners: [(owner, pods) for owner in owners])
     monkeypatch.setattr(listing, "node_names", lambda api: (set(), {"offline"}))
     monkeypatch.setattr(readiness, "get_object", lambda *_: {})
-    api = Mock()
+    api = Mock(items=Mock(return_value=[]))
     assert readiness._check(api, Mock(is_rollback=case != "update"), 0, {}).unready
     deletion = ("DELETE", "/api/v1/namespaces/shop/pods/db-2", {"preconditions": {"uid": "stuck"}})
     assert [call.args for call in api.call.call_args_list] == ([deletion] if case == "rollback" else [])

@@ -75,9 +75,13 @@ def test_the_readiness_check_lists_once(monkeypatch: pytest.MonkeyPatch, count: 
     monkeypatch.setattr(inventory_configmap, "get", lambda api: None)
     monkeypatch.setattr(managed_releases, "get", lambda api: Mock(releases={}))
     monkeypatch.setattr(readiness, "get_object", lambda *_: {})
+    api.collections["/api/v1/pods"] = api.collections[PODS]
+    api.collections["/apis/apps/v1/daemonsets"] = api.collections[DAEMON_SETS]
+    for path in ("/api/v1/persistentvolumeclaims", "/apis/apps/v1/deployments", "/apis/apps/v1/statefulsets"):
+        api.collections[path] = {}
     result = readiness._check(api, Mock(is_rollback=False), 0, {})
     assert (len(result.unready), len(result.excused)) == (count - excused, excused)
-    assert api.requests == 21, "one page of workloads, and ten pages each of Nodes and pods"
+    assert api.requests == 21 + 14, "a page of workloads, ten each of Nodes and pods, and the search for custom owners"
 
 
 def test_a_key_rotation_lists_the_nodes_once() -> None:
@@ -95,5 +99,5 @@ def test_a_drain_reads_no_other_pods_to_find_the_replicas_of_coredns() -> None:
     pod = {"metadata": {"name": "dns", "namespace": "kube-system", "uid": "1", "labels": labels}, "spec": {}}
     for path in (PODS, "/api/v1/pods"):
         api.collections[path]["dns"] = pod
-    assert NodeDrain(api, NAMES[0]).step("1", {}) == ""
-    assert api.requests == 4
+    assert NodeDrain(Mock(), api, NAMES[0]).step("1", {}) == ""
+    assert api.requests == 5

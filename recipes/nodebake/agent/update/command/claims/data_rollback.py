@@ -25,7 +25,7 @@ from ....controller.charts import hooks
 from ....controller.objects.checkpoint import Checkpoint, Kind
 from ....host.log import abbreviate, printable
 from ....host.system import System
-from ....kube import masters
+from ....kube import custom_workloads, masters
 from ....kube.client import Api
 from ....volumes.directory import LocalVolume
 from ...coordinator import held_claims
@@ -220,12 +220,24 @@ class DataRollback:
                 kept.append(choice.BeforeUpdate(self._claims[name], state.clone, record.id, record.time, record.node))
         choices, refused = choice.for_rollback(self._system, api, kept, stack)
         sources |= {chosen.name: chosen.source for chosen in choices}
-        problems |= refused
+        problems = dict(self._left_behind(sources)) | problems | refused
         if problems:
             raise _refusal(problems)
         if sources:
             self._require_earlier_code(api)
         return sources
+
+    def _left_behind(self, returning: Collection[str]) -> Iterator[tuple[str, str]]:
+        """Yield each claim that would keep newer data than the others of its custom resource, with the reason."""
+        owners = {name: custom_workloads.key_of(claim.manifest) for name, claim in self._claims.items()}
+        affected = {owners[name] for name in returning} - {""}
+        reason = (
+            "it has no data from before the update, and its operator may copy its newer data to the claims that return."
+            " Scale its custom resource down until the claim is gone"
+        )
+        for name, owner in owners.items():
+            if owner in affected and name not in (*returning, *self._returned, *self._scope.omitted):
+                yield name, reason
 
     def _obstacle(self, name: str) -> str:
         """Return why a claim cannot get its earlier data, as far as the API server knows, or ""."""

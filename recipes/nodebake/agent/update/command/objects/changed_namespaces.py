@@ -1,13 +1,14 @@
 """Find the namespaces in which an update may change data.
 
 A hook, a Job or an application migrates a database that is usually another workload, and no manifest says which.
-So a change of one workload counts for its whole namespace.
+So a change of one workload counts for its whole namespace. A change of a Kubernetes operator also counts for the
+namespaces of its custom resources that have claims.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 
 from nodebake.protocol.errors import AgentError
@@ -22,6 +23,7 @@ from ....controller.inventory import DesiredState, title
 from ....controller.objects.data_objects import RBAC, api_group
 from ....controller.objects.object_record import possible_titles
 from ....controller.objects.server_side_apply import ServerSideApply
+from ....kube import custom_workloads
 from ....kube.client import Api
 from .release_plan import Renderer
 
@@ -36,13 +38,25 @@ def find(api: Api, desired: DesiredState, target: ClusterTarget, render: Rendere
     Args:
         removals: The titles of what the update removes. A delete hook or an operator may react to a removal.
     """
-    return of([*_objects(api, desired, target), *_releases(api, desired, render), *removals])
+    return of(api, [*_objects(api, desired, target), *_releases(api, desired, render), *removals])
 
 
-def of(titles: Iterable[str]) -> set[str]:
+def of(api: Api, titles: Iterable[str]) -> set[str]:
     """Return the namespaces in which a change of these objects and releases may change data."""
     active = [name for name in titles if api_group(name) not in _PASSIVE_GROUPS and not name.startswith(_PASSIVE_KINDS)]
-    return {match[1] for name in active if (match := re.search(r" ([^ /]+)/", name))}
+    namespaces = {match[1] for name in active if (match := re.search(r" ([^ /]+)/", name))}
+    definitions = {name.partition(" ")[2] for name in active if name.startswith("CustomResourceDefinition.")}
+    return with_operated(api, namespaces, definitions)
+
+
+def with_operated(api: Api, namespaces: Collection[str], definitions: Collection[str] = ()) -> set[str]:
+    """Add the namespaces of the custom resources with claims whose operator or definition is among these."""
+    if not namespaces and not definitions:
+        return set()
+    owners = [owner for owner in custom_workloads.read(api).values() if owner.has_data]
+    affected = [owner for owner in owners if f"{owner.plural}.{owner.kind.partition('.')[2]}" in definitions]
+    affected += [owner for owner, namespace, _ in custom_workloads.operators(api, owners) if namespace in namespaces]
+    return {*namespaces, *(owner.namespace for owner in affected)}
 
 
 def _objects(api: Api, desired: DesiredState, target: ClusterTarget) -> Iterator[str]:

@@ -127,7 +127,7 @@ class RemovalPlan:
         used = {name for release in rollback.releases.values() for name in release.saved.titles}
         self._add_removals(record.entries, set(record.removed) - used)
         rolled_back = [f"{approvals.RELEASE}{title}" for title in rollback.releases]
-        self.namespaces = changed_namespaces.of([*rollback.objects, *rolled_back, *self.announced])
+        self.namespaces = changed_namespaces.of(self._api, [*rollback.objects, *rolled_back, *self.announced])
         if first := [name for name in self.announced if data_objects.api_group(name) in data_objects.EXTENSIONS]:
             self._add_line(f"removed first, so that they cannot block the rollback: {', '.join(first)}")
 

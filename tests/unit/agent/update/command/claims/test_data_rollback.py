@@ -50,6 +50,7 @@ def newer_pods(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 def data(site: Site, newer_pods: list[str], monkeypatch: pytest.MonkeyPatch) -> ClaimData:
     for name in ("masters", "listing", "image_digests"):
         monkeypatch.setattr(held_claims, name, MagicMock())
+    monkeypatch.setattr(held_claims, "operated_pods", Mock(unsettled_operators=lambda *_: [], end=lambda *_: []))
     monkeypatch.setattr(held_claims.downtime, "end", lambda api, names: [site.held.pop(name) for name in names])
     monkeypatch.setattr(hooks, "repeated", lambda _: [])
     return ClaimData(site, monkeypatch)
@@ -86,6 +87,22 @@ def test_only_the_option_returns_the_data(
     monkeypatch.setattr("sys.stdin", io.StringIO(f"{answer}\n"))
     site.run(command.roll_back, yes=False, with_data=with_data)
     assert bool(data.replaced) == bool(site.cluster.rollout.held_claims) == with_data
+
+
+def test_no_instance_of_a_custom_resource_keeps_newer_data_unasked(site: Site, data: ClaimData) -> None:
+    """The operator would make the added instance its primary, and overwrite the returned data from there."""
+    site.finish(SECOND)
+    site.claims += [claim("shop/db-1"), claim("shop/cache")]
+    owner = {"apiVersion": "example.com/v1", "kind": "Database", "name": "db", "uid": "db", "controller": True}
+    for added in site.claims[-2:]:
+        added.manifest["metadata"]["creationTimestamp"] = "2100-01-01T00:00:00Z"
+    for instance in (item for item in site.claims if item.name.startswith("shop/db-")):
+        instance.manifest["metadata"] |= {"namespace": "shop", "ownerReferences": [owner]}
+    with pytest.raises(UpdateError, match=r"(?s)shop/db-1: it has no data from before.*add --without shop/db-1$"):
+        site.run(command.roll_back, with_data=True)
+    assert not data.replaced and not site.held
+    site.run(command.roll_back, with_data=True, omitted_claims=["shop/db-1"])
+    assert data.replaced == [(DB, "before-1")]
 
 
 def test_a_dry_run_and_a_declined_plan_hold_nothing(site: Site, data: ClaimData) -> None:
