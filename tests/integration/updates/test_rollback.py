@@ -38,7 +38,7 @@ from nodebake.protocol.kubernetes import kubeyaml
 from nodebake.protocol.kubernetes.helm_records import REVISION_LABEL
 from nodebake.protocol.types import Json
 from nodebake.protocol.updates.generation import Generation
-from nodebake.protocol.updates.rollout import CONFIG_MAP
+from nodebake.protocol.updates.rollout import CONFIG_MAP, Trigger, Unsaved
 from nodebake.protocol.updates.rotation import CA, Keys
 from nodebake.protocol.updates.target import Build, ClusterTarget
 from tests.support import samples, upstream
@@ -188,6 +188,24 @@ def test_a_plan_finds_the_namespaces_in_which_data_may_change(site: Site) -> Non
     assert changed(server) == {"changing"}
     hook = job("migrate, namespace: kube-public", "app:1", "helm.sh/hook: pre-upgrade")
     assert changed(site.chart("changing", settings, hook), server) == {"changing", "kube-public"}
+
+
+def test_the_inventory_does_not_wait_for_unsaved_data_but_objects_and_releases_do(site: Site) -> None:
+    site.update()
+    stand = site.stand
+    folder = site.build(deployment("waiting"), site.chart("waiting", json.dumps(resource("v1", "ConfigMap", "a"))))
+    build = charts.build_of(folder)
+    started = confirm_target(stand, folder, ClusterTarget(build, build, site.target.build, next(charts.SEQUENCES)))
+    rollout = store(stand, started.with_unsaved(Unsaved("control-1", False, ["default"])), Trigger.DONE)
+    manifest = Mock(generation=build.generation)
+    path = "/apis/apps/v1/namespaces/default/deployments/waiting"
+    with charts.controller(stand, folder) as running:
+        running.until_true(lambda: not commit.unapplied_objects(stand.admin, rollout, manifest), "the round may end")
+        assert not site.get(path) and not charts.statuses(stand, "waiting")
+        store(stand, rollout.with_unsaved(None))
+        running.until_true(lambda: charts.statuses(stand, "waiting") == ["deployed"], "the release is installed")
+        running.until_true(lambda: not charts.update_waits_for(stand), "the plan is applied")
+    assert site.get(path)
 
 
 def test_the_records_of_copies_outlast_the_rollback(site: Site) -> None:
