@@ -155,7 +155,7 @@ def upgrade(site: Site) -> None:
     site.version = plant.NEW
     site.check()
     for name in plant.instances(site.lab):
-        assert f"{plant.NAMESPACE}/{name}: clone before-" in output, output
+        assert any(" first" in line and line.endswith(f" {plant.NAMESPACE}/{name}") for line in output.splitlines())
     report(f"the clones are from one instant, with {gallery.check_clones(site.lab)} rows")
 
 

@@ -39,7 +39,9 @@ def test_the_wait_for_a_workload_says_that_its_data_is_gone(monkeypatch: pytest.
     monkeypatch.setattr(object_record, "get", lambda _: object_record.ObjectRecord())
     monkeypatch.setattr(inventory_configmap, "get", lambda _: Mock(deployed=Mock(kubelets={}, document=b"{}")))
     monkeypatch.setattr(readiness, "_deployed", lambda *_: [workload | {"status": {"observedGeneration": 1}}])
-    monkeypatch.setattr(listing, "with_pods", lambda _, items: [(*items, [pod("db-0", "worker-1", phase)])])
+    monkeypatch.setattr(
+        listing, "with_pods", lambda _, items: [(item, [pod("db-0", "worker-1", phase)]) for item in items]
+    )
     api = Mock(items=Mock(return_value=[]), call=Mock(return_value={}))
     [line] = readiness._check(api, Mock(is_rollback=False), 0, {}).unready
     assert (GONE in line) == (phase == "Pending")
