@@ -24,7 +24,7 @@ import pytest
 
 from nodebake.agent.backup import choice, copy_from_node, save
 from nodebake.agent.backup.moment import Outcome
-from nodebake.agent.backup_store import catalog, lease, objects, repository, session
+from nodebake.agent.backup_store import bound_claims, catalog, lease, objects, repository, session
 from nodebake.agent.backup_store.target_status import TargetStatus
 from nodebake.agent.cli import copies as commands
 from nodebake.agent.cli import start_over
@@ -38,6 +38,7 @@ from nodebake.agent.metrics import copies as metrics
 from nodebake.agent.metrics.gauges import exposition
 from nodebake.agent.restore import after_restore, bundles
 from nodebake.agent.status.cluster import copies as status
+from nodebake.agent.status.cluster import recreated_claims
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
 from nodebake.protocol.backups import claims
@@ -530,6 +531,51 @@ def test_a_damaged_or_lost_index_loses_no_copy(disk_site: Site) -> None:
     assert site.scheduled_run() == {"shop/files": ""} and save.check(site.system) == []
     *recovered, newest = site.copies()
     assert [copy.id for copy in recovered] == [older.id, newer.id] and choose(site) == newest.id
+
+
+@long
+def test_an_empty_config_ends_no_copies_even_if_the_index_is_lost(disk_site: Site) -> None:
+    site = disk_site
+    directory = site.claim("shop/files")
+    first = site.save("shop/files")
+    (site.top / first.repository.name / "config").write_bytes(b"")
+    site.delete(*site.sizes("index/*"))
+    site.fail("shop/files")
+    assert site.content(site.save("shop/files")) == (directory / "data").read_bytes()
+    assert "unreadable" in site.warnings()
+
+
+@long
+def test_a_stateful_set_that_scales_down_and_up_is_copied_and_is_no_problem(disk_site: Site) -> None:
+    site = disk_site
+    api = site.plane.admin
+    sets = "/apis/apps/v1/namespaces/shop/statefulsets"
+    claim = "/api/v1/namespaces/shop/persistentvolumeclaims/data-db-1"
+    site.claim("shop/data-db-1")
+    labels = {"app": "db"}
+    storage = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    spec = {
+        "replicas": 2,
+        "selector": {"matchLabels": labels},
+        "template": {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "db", "image": "none"}]}},
+        "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": storage}],
+        "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"},
+    }
+    api.call("POST", sets, {"metadata": {"name": "db"}, "spec": spec})
+    api.call("PATCH", f"{sets}/db/scale", {"spec": {"replicas": 1}}, kind=MERGE)
+    # No controller runs, so the test does its work.
+    owner = {"apiVersion": "v1", "kind": "Pod", "name": "db-1", "uid": "1", "controller": True}
+    api.call("PATCH", claim, {"metadata": {"ownerReferences": [owner]}}, kind=MERGE)
+    site.save("shop/data-db-1")
+    for path in (claim, f"{VOLUMES}/shop.data-db-1"):
+        api.call("PATCH", path, {"metadata": {"finalizers": None}}, kind=MERGE)
+        api.call("DELETE", path)
+    site.claim("shop/data-db-1")
+    site.save("shop/data-db-1")
+    assert list(recreated_claims.problems(api, bound_claims.read(api, True)))
+    api.call("PATCH", f"{sets}/db/scale", {"spec": {"replicas": 2}}, kind=MERGE)
+    assert not list(recreated_claims.problems(api, bound_claims.read(api, True)))
+    api.call("DELETE", f"{sets}/db")
 
 
 @long
