@@ -532,7 +532,7 @@ def test_a_lost_instance_of_an_operator_gets_a_new_claim_or_its_copy_but_no_empt
     with pytest.raises(AgentError, match=f"(?s)would not fill an empty volume.*{remedy}"):
         run("shop/pg-1", "--empty", "--yes")
     assert not site.directory("pg-1").exists()
-    run("shop/pg-1", "--yes")
+    run("shop/pg-1", "--yes", "--copy", site.last_good("pg-1").id)
     assert site.text("pg-1") == "saved" and not problems()
 
 

@@ -3,6 +3,7 @@
 There are no kubelets and no controllers. The tests act as the operator, and write the status of its pods.
 """
 
+import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -11,10 +12,12 @@ from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
 
 import pytest
+import yaml
 
 from nodebake.agent.controller.charts import managed_releases
 from nodebake.agent.controller.objects import object_record
 from nodebake.agent.controller.objects.object_record import AppliedObject, ObjectRecord
+from nodebake.agent.controller.objects.server_side_apply import ServerSideApply
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, get_object
 from nodebake.agent.status.cluster import running
@@ -26,6 +29,7 @@ from nodebake.protocol.types import Json
 from nodebake.protocol.updates.generation import Generation
 from nodebake.protocol.updates.rollout import MachineReport, Phase
 from nodebake.protocol.updates.target import Build, ClusterTarget
+from tests.support import upstream
 from tests.support.applications import operators
 from tests.support.updates.draining_cluster import PODS, READY, STARTED, Cluster, cluster, stand
 
@@ -37,7 +41,7 @@ RBAC = "/apis/rbac.authorization.k8s.io/v1"
 CLAIMS = "/api/v1/namespaces/default/persistentvolumeclaims"
 JOBS = "/apis/batch/v1/namespaces/default/jobs"
 STATEFUL_SETS = "/apis/apps/v1/namespaces/default/statefulsets"
-OPERATORS = "/apis/apps/v1/namespaces/kube-public/deployments"
+OPERATORS = "/apis/apps/v1/namespaces/kube-system/deployments"
 SWITCHING = [{"type": "Ready", "status": "False", "reason": "Switchover"}]
 UNREADY = {"conditions": [{"type": "Ready", "status": "False"}]}
 
@@ -55,7 +59,7 @@ def replicated(name: str, spec: Json) -> Json:
 
 
 class Database:
-    """The resource default/db, with an instance on each worker. Its operator's role is bound in kube-public."""
+    """The resource default/db, with an instance on each worker. Its operator's role is bound in kube-system."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -66,7 +70,7 @@ class Database:
             spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
             self.add(CLAIMS, f"db-{number}", spec)
             self.start(number)
-        self.grant("operator", "kube-public", "example.com", "databases/status", "patch")
+        self.grant("operator", "kube-system", "example.com", "databases/status", "patch")
 
     def add(self, collection: str, name: str, spec: Json, owner: Json | None = None) -> None:
         metadata = {"name": name, "ownerReferences": [owner or self.owner]}
@@ -202,8 +206,8 @@ def test_a_change_of_the_operator_counts_for_the_namespaces_of_its_data(database
     database.grant("deployer", "deployer", "*", "*", "*")
     for namespace in ("monitor", "editor", "deployer"):
         assert changed(f"Deployment.apps {namespace}/main") == {namespace}
-    assert changed("Helm release kube-public/operator") == {"kube-public", "default"}
-    assert changed("Service kube-public/operator") == set()
+    assert changed("Helm release kube-system/operator") == {"kube-system", "default"}
+    assert changed("Service kube-system/operator") == set()
     assert changed(f"CustomResourceDefinition.apiextensions.k8s.io {operators.DEFINITION}") == {"default"}
     assert changed("CustomResourceDefinition.apiextensions.k8s.io others.example.com") == set()
 
@@ -221,24 +225,22 @@ def test_returned_data_stays_held_until_the_operator_has_gone_back(
         database.add(JOBS, name, {"template": {"spec": {**pod_spec(claim), "restartPolicy": "Never"}}})
     spec = replicated("operator", {**pod_spec(), "serviceAccountName": "operator"})
     api.call("POST", OPERATORS, {"metadata": {"name": "operator"}, "spec": spec})
-    api.call("POST", "/api/v1/namespaces/kube-public/serviceaccounts", {"metadata": {"name": "default"}})
     labels = {"app": "operator", "pod-template-hash": "abc"}
-    database.cluster.add_pod("operator", "worker-1", "ReplicaSet/operator-abc", "kube-public", **labels)
+    database.cluster.add_pod("operator", "worker-1", "ReplicaSet/operator-abc", "kube-system", **labels)
 
     def release(pods: int, age_s: int) -> str:
         counts = {"replicas": pods, "readyReplicas": pods, "availableReplicas": pods, "updatedReplicas": 1}
         database.cluster.set_status(f"{OPERATORS}/operator", {"observedGeneration": 1, **counts})
         state = {"running": {"startedAt": f"{datetime.now(UTC) - timedelta(seconds=age_s):%FT%TZ}"}}
         status = {"containerStatuses": [{"name": "c", "state": state}]}
-        database.cluster.set_status("/api/v1/namespaces/kube-public/pods/operator", status)
+        database.cluster.set_status("/api/v1/namespaces/kube-system/pods/operator", status)
         return held_claims.release(System(), rollout)
 
     for pods, age_s in ((2, 60), (1, 0)):  # the newer pod still runs, or the earlier one has had no time
-        assert release(pods, age_s).endswith("the operator Deployment.apps kube-public/operator")
+        assert release(pods, age_s).endswith("the operator Deployment.apps kube-system/operator")
     assert not released.called and "proxy" in database.cluster.pods()
     assert not release(1, 60) and released.called
-    api.call("DELETE", "/api/v1/namespaces/kube-public/pods")
-    assert database.cluster.pods() == {"db-1", "db-2"}
+    assert database.cluster.pods() == {"db-1", "db-2", "operator"}
     assert [job["metadata"]["name"] for job in api.items(JOBS)] == ["unrelated"]
 
 
@@ -254,3 +256,36 @@ def test_a_rollback_deletes_an_added_resource_before_the_data_is_used(
     monkeypatch.setattr(held_claims.newer_pods.prune, "delete", deleted := Mock())
     assert held_claims.newer_pods.end(api, "default", {name: owner["uid"]}, ()) == ["Pod default/migrator"]
     assert deleted.call_args.args[1] == name
+
+
+def test_a_rollback_ends_the_newer_pods_of_an_operators_stateful_set(database: Database) -> None:
+    database.add(STATEFUL_SETS, "proxy", replicated("proxy", pod_spec()))
+    database.cluster.set_status(f"{STATEFUL_SETS}/proxy", {"observedGeneration": 1, "updateRevision": "earlier"})
+    database.cluster.add_pod("proxy-0", "worker-1", "StatefulSet/proxy", **{"controller-revision-hash": "newer"})
+    assert held_claims.newer_pods.end(database.api, "default", {}, ()) == ["Pod default/proxy-0"]
+    assert "proxy-0" not in database.cluster.pods()
+
+
+def test_an_instance_on_an_offline_machine_is_not_waited_for(database: Database) -> None:
+    database.cluster.set_status("/api/v1/nodes/worker-2", {"conditions": [{"type": "Ready", "status": "Unknown"}]})
+    database.cluster.set_status(f"{PODS}/db-2", UNREADY)
+    assert database.check() == Readiness([], [f"{TITLE} (pod db-2: the machine worker-2 is offline)"])
+
+
+def test_the_chart_of_cloudnative_pg_shows_its_operator_and_the_number_of_instances(database: Database) -> None:
+    api = database.api
+    chart = upstream.file("charts/cloudnative-pg-0.30.0.tgz")
+    manifest = subprocess.check_output([upstream.helm(), "template", "pg", chart, "--namespace=cnpg"], text=True)
+    client = ServerSideApply(api)
+    for item in filter(None, yaml.load_all(manifest, yaml.CSafeLoader)):
+        if item["kind"] in ("ClusterRole", "ClusterRoleBinding", "CustomResourceDefinition"):
+            client.patch(item)
+    identity = {"apiVersion": "postgresql.cnpg.io/v1", "kind": "Cluster"}
+    clusters = "/apis/postgresql.cnpg.io/v1/namespaces/default/clusters"
+    operators.wait_until_served(api, clusters)
+    stored = api.call("POST", clusters, {**identity, "metadata": {"name": "pg"}, "spec": {"instances": 3}})
+    owner = {**identity, "name": "pg", "uid": stored["metadata"]["uid"]}  # an owner need not be the controller
+    database.add(PODS, "pg-1", pod_spec("pg-1"), owner)
+    database.cluster.set_status(f"{PODS}/pg-1", READY)
+    assert database.problems() == ["Cluster.postgresql.cnpg.io default/pg: 1 of 3 pods are updated and available"]
+    assert changed_namespaces.of(api, ["Helm release cnpg/pg"]) == {"cnpg", "default"}

@@ -1,6 +1,8 @@
 """A kind of custom resource for tests that act as its Kubernetes operator."""
 
-from nodebake.agent.kube.client import MERGE, Api, get_object, try_call
+from http import HTTPStatus
+
+from nodebake.agent.kube.client import MERGE, Api, try_call
 from nodebake.protocol.types import Json
 from tests.support.kubernetes.plane import eventually
 
@@ -21,7 +23,13 @@ def define(api: Api) -> None:
     spec = {"group": "example.com", "scope": "Namespaced", "names": names, "versions": [version]}
     definition = {"metadata": {"name": DEFINITION}, "spec": spec}
     try_call(api, "POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
-    eventually(lambda: bool(get_object(api, f"/apis/{VERSION}")), "the kind is served")
+    wait_until_served(api, path("default"))
+
+
+def wait_until_served(api: Api, collection: str) -> None:
+    """Wait until the objects of a new kind can be listed."""
+    tolerated = (HTTPStatus.NOT_FOUND, HTTPStatus.TOO_MANY_REQUESTS)
+    eventually(lambda: try_call(api, "GET", collection, tolerated=tolerated), "the kind is served")
 
 
 def path(namespace: str, name: str = "") -> str:
