@@ -20,6 +20,7 @@ from nodebake.protocol.errors import AgentError
 from tests.support import samples
 from tests.support.backup import backup_programs, local_volumes, volume_nodes
 from tests.support.backup.copy_site import Site, mounted
+from tests.support.backup.reading_node import COUNTER
 from tests.support.kubernetes.plane import Stand, begun, is_ready
 from tests.support.machines.layout import on_loopback
 
@@ -40,7 +41,6 @@ while True:
     os.write(sink, text)
     time.sleep(0.001)
 """
-IDLE = "import time; print(flush=True); time.sleep(600)"
 PRELUDE = """
 from nodebake.agent.volume_service import containers
 from nodebake.agent.volume_service.cloner import cloning
@@ -157,10 +157,11 @@ def test_a_volume_that_cannot_be_cloned_costs_the_others_of_its_node_nothing(sit
         (crowded / str(number)).touch()
     prelude = f"{PRELUDE}\ncloning.scan.MAX_FILES = 5"
     volume_nodes.install(monkeypatch, site.system.root, site.programs, prelude=prelude)
-    with application(site), local_volumes.container(site.system, crowded, IDLE):
-        [line] = backup(site)
-    assert "shop at one instant: on worker-1: the volume has more than 5 files" in line
-    assert [copy.is_consistent for copy in site.copies()] == [True] * 3
+    with application(site), local_volumes.container(site.system, crowded, COUNTER):
+        claim, namespace = backup(site)
+    assert claim.startswith("shop/crowded: copy")
+    assert "shop at one instant: on worker-1: the volume has more than 5 files" in namespace
+    assert {copy.name for copy in site.copies() if copy.is_consistent} == set(NAMES)
     assert last_instant(site) == Instant.SEVERAL
 
 
