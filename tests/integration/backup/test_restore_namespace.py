@@ -519,9 +519,7 @@ class Database:
         eventually(lambda: self.read() == [BLANK] * 3, "the instances run")
         for name in INSTANCES:
             write_instance(self.file(name), SAVED, 1, is_primary=name == "db-1")
-        shop.api.call("PATCH", f"{path_of(shop.name)}/db", {"spec": {"replicates": True}}, kind=MERGE)
         shop.back_up()
-        shop.api.call("PATCH", f"{path_of(shop.name)}/db", {"spec": {"replicates": False}}, kind=MERGE)
         shop.api.call("PATCH", f"{path_of(shop.name)}/db/status", {"status": {"targetPrimary": "db-2"}}, kind=MERGE)
         write_instance(self.file("db-2"), NEWER, 2, is_primary=True)
         write_instance(self.file("db-3"), NEWER, 2, is_primary=False)
@@ -545,11 +543,13 @@ class Database:
         assert [self.shop.found("pods", name)["status"]["phase"] for name in names] == ["Running"] * len(names)
         status = self.cluster["status"]
         assert (status["targetPrimary"], status["bootstrapped"], status["observedGeneration"]) == (primary, True, 0)
-        eventually(lambda: self.read(names) == [data] * len(names), "the replicas follow")
+        assert self.read(names) == [data] * len(names)
 
 
 @pytest.fixture
 def database(empty: Shop) -> Iterator[Database]:
+    if not inventory_configmap.get(empty.api):  # a restore needs the image of the probe
+        update(empty.site)
     with database_operator.running(empty.site, empty.name):
         database = Database(empty)
         database.open()
@@ -595,7 +595,7 @@ def test_a_replica_that_was_replaced_can_be_the_primary(database: Database, is_s
     assert shop.run("--keep-data --dry-run").count("keeps its newest data") == 3
     shop.api.call("DELETE", shop.path)
     shop.run("--keep-data --yes", answer="")
-    assert (database.cluster["status"]["targetPrimary"], database.read(["db-1"])) == ("db-1", ["the newest orders"])
+    database.assert_back("db-1", "the newest orders")
 
 
 @pytest.mark.long

@@ -1,7 +1,7 @@
 """A stand-in for CloudNativePG that needs no containers. tests/lab has the real operator.
 
 Like that operator, it adopts claims only while a Cluster has no status, starts one pod after the other, and trusts the
-status or the labels to name the primary. It gives the primary's data to all other instances.
+status or the labels to name the primary. Each other instance gets the primary's data when it starts.
 """
 
 import struct
@@ -50,7 +50,7 @@ def running(site: Site, namespace: str) -> Iterator[None]:
 
     def run() -> None:
         with closing(site.connect()) as api:
-            while not stop.wait(0.3):
+            while not stop.wait(0.5):
                 with suppress(ApiError, FileNotFoundError):
                     _reconcile(site, api, api.call("GET", f"{path_of(namespace)}/db"))
 
@@ -87,7 +87,9 @@ def _reference(cluster: Json) -> Json:
 def _reconcile(site: Site, api: Api, cluster: Json) -> None:
     namespace = cluster["metadata"]["namespace"]
     top = f"/api/v1/namespaces/{namespace}"
-    claims = {claim["metadata"]["name"]: claim["metadata"] for claim in api.items(f"{top}/persistentvolumeclaims")}
+    items = list(api.items(f"{top}/persistentvolumeclaims"))
+    claims = {claim["metadata"]["name"]: claim["metadata"] for claim in items}
+    bound = [claim["metadata"]["name"] for claim in items if "volumeName" in claim["spec"]]
     owned = {"ownerReferences": [_reference(cluster)]}
     if "status" not in cluster:
         for name, metadata in claims.items():
@@ -101,11 +103,13 @@ def _reconcile(site: Site, api: Api, cluster: Json) -> None:
         if not claims[name].get("ownerReferences") or "deletionTimestamp" in claims[name]:
             continue
         if name not in pods:
+            if name != primary and name in bound:
+                source, own = (site.database(namespace, claim, api) for claim in (primary, name))
+                if not (source and own):
+                    return
+                own.write_text(source.read_text())
             volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": name}}]
             spec = {"containers": [{"name": "main", "image": "postgres"}], "volumes": volumes}
             api.call("POST", f"{top}/pods", {"metadata": {"name": name, **owned}, "spec": spec})
         if pods.get(name, {}).get("status", {}).get("phase") != "Running":
             return
-        source, own = (site.database(namespace, claim, api) for claim in (primary, name))
-        if source and own and name != primary and cluster["spec"].get("replicates"):
-            own.write_text(source.read_text())
