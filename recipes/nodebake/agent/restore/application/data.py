@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime
 from functools import cached_property
 
 from nodebake.protocol.backups import claims
@@ -28,6 +27,7 @@ from ...kube.as_node import is_ready
 from ...kube.client import Api, get_object
 from ...kube.resources import NODES, VOLUMES
 from ...volumes.directory import LocalVolume
+from ...volumes.set_aside import Entry
 from . import pods, postgres
 from .moments import Saved
 
@@ -120,10 +120,7 @@ def _copies_of(steps: Sequence[Step]) -> list[Copy]:
 
 def _time_of(deleted: Kept | str) -> float:
     """Return when a node has set data aside, by that node's clock."""
-    try:
-        return datetime.fromisoformat(restore.name_of(deleted).split("-")[1][:16]).timestamp()
-    except ValueError:  # a node can report any digits
-        return 0
+    return Entry("", restore.name_of(deleted)).deleted_at
 
 
 def _require_no_newer_peers(api: Api, namespace: str, steps: Sequence[Step]) -> None:
