@@ -30,8 +30,8 @@ _LIST_ROWS = """
 mount -t tmpfs duplicate "$2/mnt"
 cp --archive "$1/postgresql" "$2/mnt"
 rm -f "$2/mnt/postgresql/postmaster.pid"
-echo "COPY pictures TO '/mnt/rows'" |
-    chroot --userspec=26:26 "$2" env -i "$3" postgres --single -D /mnt/postgresql postgres >&2
+echo "COPY pictures TO '/mnt/rows'" | chroot --userspec=26:26 "$2" env -i "$3" \\
+    postgres --single -D /mnt/postgresql -c dynamic_shared_memory_type=mmap postgres >&2
 cat "$2/mnt/rows"
 """
 

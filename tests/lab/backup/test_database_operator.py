@@ -203,6 +203,7 @@ def fail_over(site: Site) -> None:
 
 
 def restore_with_kept_data(site: Site) -> None:
+    site.copy_started = time.time()  # a restore ends with a new backup
     delete_and_restore(site, "--keep-data")
     site.check()
 
