@@ -3,15 +3,19 @@
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import DEFAULT, Mock
 
 import pytest
 
-from nodebake.agent.backup import before_update, restore
+from nodebake.agent.backup import before_update, instant, restore
+from nodebake.agent.backup_store import repair
 from nodebake.agent.controller.objects.checkpoint import Checkpoint, Kind
 from nodebake.agent.host import generations
 from nodebake.agent.kube import masters
 from nodebake.agent.kube.resources import NODES
 from nodebake.agent.update.command.claims import earlier_data, save_data
+from nodebake.protocol import paths
+from nodebake.protocol.errors import AgentError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.updates.ancestry import Head
 from nodebake.protocol.updates.facts import DENIED, Topic
@@ -69,6 +73,27 @@ def test_the_recorded_clone_returns_the_data(site: Site, capsys: pytest.CaptureF
     found = before_update.find(api, {CLAIM: record.trace})[CLAIM]
     restore.replace(api, api.call("GET", restore.claim_path(CLAIM)), found.clone)
     assert file.read_text() == "old"
+
+
+def test_the_update_warns_if_a_failed_copy_delays_one_clone(
+    site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    site.claim("shop/rows")
+    monkeypatch.setattr(repair, "prepare", Mock(wraps=repair.prepare, side_effect=[DEFAULT, AgentError("damaged")]))
+    assert save(site) == ExitCode.OK
+    assert "one instant: shop (the copy of shop/rows has failed)" in capsys.readouterr().out.splitlines()[-1]
+
+
+@pytest.mark.parametrize("has_target", [True, False])
+def test_the_update_warns_if_the_instant_fails(
+    site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], has_target: bool
+) -> None:
+    site.claim("shop/rows")
+    if not has_target:
+        site.system.path(paths.BACKUP_TARGET).unlink()
+    monkeypatch.setattr(instant, "together", lambda _system, step, _work: (step, "the pause is too short"))
+    assert save(site) == ExitCode.OK
+    assert "one instant: shop (the pause is too short)" in capsys.readouterr().out.splitlines()[-1]
 
 
 def test_neither_an_update_nor_a_backup_calls_a_denied_node(site: Site, capsys: pytest.CaptureFixture[str]) -> None:

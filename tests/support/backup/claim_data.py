@@ -78,7 +78,14 @@ class ClaimData:
         self._site.write(paths.BACKUP_TARGET, "{}")
 
     def _take(
-        self, _: object, names: Collection[str], way_back: int | None, before: int, *, attempted: Collection[str]
+        self,
+        _: object,
+        names: Collection[str],
+        way_back: int | None,
+        before: int,
+        *,
+        attempted: Collection[str],
+        mixed: dict[str, str],
     ) -> Iterator[Outcome]:
         assert not self._site.cluster.rollout.deploys(self._site.target), "a hook could run during the copy"
         for name in names:

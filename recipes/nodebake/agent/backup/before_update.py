@@ -95,7 +95,13 @@ class Found:
 
 
 def take(
-    system: System, names: Collection[str], way_back: int | None, before: int, *, attempted: Collection[str] = ()
+    system: System,
+    names: Collection[str],
+    way_back: int | None,
+    before: int,
+    *,
+    attempted: Collection[str] = (),
+    mixed: dict[str, str] | None = None,
 ) -> Iterator[Outcome]:
     """Clone and copy claims, and yield an outcome for each.
 
@@ -105,16 +111,18 @@ def take(
         way_back: The number of the generation to which a rollback would return, or None if no rollback is possible.
         before: The number of the generation that the update installs.
         attempted: The claims that an earlier attempt may have migrated. They keep their clones, and get no new ones.
+        mixed: Gets namespace -> why its claims were not saved at one instant.
 
     Raises:
         ApiError, OSError: The claims cannot be listed.
     """
+    mixed = {} if mixed is None else mixed
     with masters.connect(system, lease.USER) as api:
         chosen = {claim.name: claim for claim in bound_claims.read(api, True) if claim.name in names}
         obstacles = {name: _obstacle(chosen.get(name), way_back, attempted) for name in names}
         clone_order = CloneOrder(way_back or 0, {name for name in names if not obstacles[name]})
         saved = {}
-        for result in _copy(system, names, before, clone_order):
+        for result in _copy(system, names, before, clone_order, mixed):
             saved[result.name] = result
             if result.name in clone_order.results:
                 outcome = _outcome(chosen[result.name], clone_order.results[result.name], result, time.time())
@@ -124,8 +132,11 @@ def take(
         by_namespace = defaultdict(list)
         for name in sorted(set(clone_order.names) - clone_order.results.keys()):
             by_namespace[chosen[name].namespace].append(chosen[name])
+        for name, clone in clone_order.results.items():
+            if clone.name and (later := by_namespace.get(chosen[name].namespace)):
+                mixed.setdefault(chosen[name].namespace, f"the copy of {later[0].name} has failed")
         for step in (step for members in by_namespace.values() for step in instant.steps(members)):
-            for claim, began in _clone(system, api, step, clone_order):
+            for claim, began in _clone(system, api, step, clone_order, mixed):
                 yield _outcome(claim, clone_order.results[claim.name], saved.get(claim.name), began)
     for name, obstacle in obstacles.items():
         if obstacle:
@@ -164,17 +175,23 @@ def _obstacle(claim: Claim | None, way_back: int | None, attempted: Collection[s
     return "" if LocalVolume.of(claim.volume) else "the volume is not a local file system"
 
 
-def _copy(system: System, names: Collection[str], before: int, clone_order: CloneOrder) -> Iterator[moment.Outcome]:
+def _copy(
+    system: System, names: Collection[str], before: int, clone_order: CloneOrder, mixed: dict[str, str]
+) -> Iterator[moment.Outcome]:
     """Copy the claims to the backup target, if there is one."""
     if system.exists(paths.BACKUP_TARGET):
         for outcome in save.save(system, names, before=before, clone_order=clone_order):
             if isinstance(outcome, moment.Outcome):
                 yield outcome
+            elif isinstance(outcome, moment.InstantOutcome):
+                mixed[outcome.name] = outcome.problem
             elif outcome.problem:
                 log.warning("%s", printable(outcome.describe(), 2000))
 
 
-def _clone(system: System, api: Api, step: Sequence[Claim], clone_order: CloneOrder) -> Iterator[tuple[Claim, float]]:
+def _clone(
+    system: System, api: Api, step: Sequence[Claim], clone_order: CloneOrder, mixed: dict[str, str]
+) -> Iterator[tuple[Claim, float]]:
     """Give each claim a result, at one instant if that is possible. Yield the claim, and the time of its clone."""
 
     def clone(api: Api, group: Sequence[Claim], vote: Vote | None = None) -> None:
@@ -186,7 +203,7 @@ def _clone(system: System, api: Api, step: Sequence[Claim], clone_order: CloneOr
     began = time.time()
     left, cause = instant.together(system, step, clone)
     if cause:
-        log.warning("%s", printable(moment.InstantOutcome(step[0].namespace, cause).describe(), 2000))
+        mixed[step[0].namespace] = cause
     yield from ((claim, began) for claim in step if claim.name in clone_order.results)
     for group in instant.groups(left):
         began = time.time()

@@ -48,7 +48,7 @@ log = logging.getLogger(__name__)
 
 TIME_WARNINGS = {
     Instant.SEVERAL: "the claims' data is NOT FROM ONE INSTANT, so it may not fit together",
-    Instant.COMMANDS: "the claims' data is not from one instant, because backup commands have copied a part earlier",
+    Instant.COMMANDS: "the claims' data is not from one instant, because backup commands have copied a part of it",
     Instant.UNKNOWN: "the claims' data may not be from one instant, because Nodebake 0.5 or earlier has listed it",
 }
 

@@ -108,7 +108,8 @@ def _save(system: System, api: Api, attempt: str) -> str:
     attempted = selection.attempted(api, target)
     way_back = target.way_back.number if target.way_back else None
     outcomes = {}
-    for outcome in before_update.take(system, names, way_back, target.build.number, attempted=attempted):
+    mixed: dict[str, str] = {}
+    for outcome in before_update.take(system, names, way_back, target.build.number, attempted=attempted, mixed=mixed):
         outcomes[outcome.name] = outcome
         log.info("%s", _describe(outcome))
         print(_describe(outcome))
@@ -118,6 +119,8 @@ def _save(system: System, api: Api, attempt: str) -> str:
         require_force(_describe_missing(missing, outcomes, selection.chosen))
     if selection.has_target and (cloned := [name for name, outcome in kept.items() if not outcome.copy]):
         warnings.append(f"cloned, but not copied to the backup target: {abbreviate(cloned)}")
+    if apart := sorted(mixed):
+        warnings.append(f"not saved at one instant: {abbreviate(apart)} ({printable(mixed[apart[0]], 300)})")
     _read_order(api, attempt)
     try:
         _record(system, api, target, [claim for claim in selection.affected if claim.name not in attempted], kept)
