@@ -197,6 +197,13 @@ def test_a_forged_owner_causes_no_error(database: Database, version: str, name: 
     assert database.cluster.reconcile() == "activating the update on worker-1"
 
 
+def test_a_forged_owner_cannot_make_the_rollout_too_large(database: Database) -> None:
+    owner = {**database.owner, "apiVersion": f"{'a.' * 125}b/v1", "name": "n" * 253}
+    database.add(PODS, "forged", {**pod_spec(), "nodeName": "worker-1"}, owner)
+    database.cluster.reconcile()
+    assert max(map(len, database.cluster.rollout.workloads)) <= len(f"statefulsets/{'n' * 63}/{'n' * 253}")
+
+
 def test_a_change_of_the_operator_counts_for_the_namespaces_of_its_data(database: Database) -> None:
     def changed(name: str) -> set[str]:
         return changed_namespaces.of(database.api, [name])
@@ -242,6 +249,27 @@ def test_returned_data_stays_held_until_the_operator_has_gone_back(
     assert not release(1, 60) and released.called
     assert database.cluster.pods() == {"db-1", "db-2", "operator"}
     assert [job["metadata"]["name"] for job in api.items(JOBS)] == ["unrelated"]
+
+
+@pytest.mark.parametrize("obstacle", ["held claim", "offline machine"])
+def test_returned_data_does_not_wait_for_an_operators_pod_that_cannot_run(
+    database: Database, monkeypatch: pytest.MonkeyPatch, obstacle: str
+) -> None:
+    claim = "state" if obstacle == "held claim" else ""
+    spec = replicated("operator", {**pod_spec(claim), "serviceAccountName": "operator"})
+    database.api.call("POST", OPERATORS, {"metadata": {"name": "operator"}, "spec": spec})
+    counts = dict.fromkeys(
+        ("observedGeneration", "replicas", "readyReplicas", "availableReplicas", "updatedReplicas"), 1
+    )
+    database.cluster.set_status(f"{OPERATORS}/operator", counts)
+    labels = {"app": "operator", "pod-template-hash": "abc"}
+    database.cluster.add_pod("operator", "worker-2", "ReplicaSet/operator-abc", "kube-system", **labels)
+    database.cluster.set_status("/api/v1/namespaces/kube-system/pods/operator", UNREADY)
+    if not claim:
+        database.cluster.set_status("/api/v1/nodes/worker-2", {"conditions": [{"type": "Ready", "status": "Unknown"}]})
+    monkeypatch.setattr(held_claims, "held", lambda _: set())
+    rollout = replace(STARTED, target=TARGET, held_claims=("default/db-1", "kube-system/state"))
+    assert not held_claims.release(System(), rollout)
 
 
 def test_a_rollback_deletes_an_added_resource_before_the_data_is_used(

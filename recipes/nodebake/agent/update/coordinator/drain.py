@@ -20,6 +20,7 @@ from .scheduler import CUSTOM_WORKLOAD, MAX_WORKLOADS
 
 log = logging.getLogger(__name__)
 
+_MAX_CUSTOM_KEY = 300  # characters. With longer keys, MAX_WORKLOADS would not fit into the rollout's ConfigMap
 _STATE_ANNOTATION = "nodebake.local/update"
 _CORDONED_ANNOTATION = "nodebake.local/cordoned"  # the rollout has cordoned the Node, and not an administrator
 _ZONE_LABEL = "topology.kubernetes.io/zone"
@@ -215,7 +216,7 @@ def _is_nodebakes(pod: Json) -> bool:
 def _workload_key(pod: Json) -> str:
     """Return the key of a pod's workload in Rollout.workloads, or "" if the pod has no owner with replicas."""
     if key := custom_workloads.key_of(pod):
-        return CUSTOM_WORKLOAD + key.replace("/", ":")
+        return CUSTOM_WORKLOAD + key.replace("/", ":") if len(key) <= _MAX_CUSTOM_KEY else ""
     owner = controller_of(pod)
     resource = _WORKLOAD_RESOURCES.get((owner.get("apiVersion", ""), owner.get("kind", "")))
     # The API server does not check the name of an owner, and a tenant may write anything there.

@@ -36,10 +36,9 @@ def release(system: System, rollout: Rollout) -> str:
         if rollout.images:
             image_digests.replace_pods(api, rollout.images, rollout.target.sequence, time.time())
         offline = listing.node_names(api).offline
-        waiting: list[str] = []
+        # The operators come first: once they have the earlier code, they create no newer pod.
+        waiting = list(operated_pods.unsettled_operators(api, rollout.held_namespaces, rollout.started, offline))
         for namespace in sorted(rollout.held_namespaces):
-            # The operators come first: once they have the earlier code, they create no newer pod.
-            waiting += operated_pods.unsettled_operators(api, namespace, rollout.started)
             waiting += newer_pods.end(api, namespace, rollout.consent, offline)
         if not waiting or rollout.skips_objects:
             waiting += operated_pods.end(api, rollout.held_claims, offline)

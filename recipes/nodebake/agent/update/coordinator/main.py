@@ -182,7 +182,7 @@ class Coordinator:
                 return 0
         if not desired.is_active:
             return poll_interval(0)
-        is_slow = desired.waiting_for in (WaitingFor.DRAIN, WaitingFor.WORKLOADS) or seen.error
+        is_slow = desired.waiting_for in (WaitingFor.DRAIN, WaitingFor.WORKLOADS) or seen.error or seen.saving
         return max(_SLOW_POLL_S if is_slow else _FAST_POLL_S, len(self._roles) / _REPORTS_READ_PER_S)
 
     def _advance(self, seen: Observation) -> Rollout:
@@ -371,8 +371,11 @@ class Coordinator:
 
     def _end_round_without_objects(self, rollout: Rollout, manifest: UpdateRound, seen: Observation) -> Observation:
         """Finish the round's credentials and keys. After the last round, save the data."""
-        pending = seen.pending or commit.refused_credentials(self._system, self._api)
-        pending = pending or key_rotation.blocker(self._api, manifest.keys, seen.reports)
+        if not (seen.pending or rollout.skips_objects) and (
+            refusal := commit.refused_credentials(self._system, self._api)
+        ):
+            return replace(seen, pending=refusal, can_skip=True)  # the update's objects may repair the cause
+        pending = seen.pending or key_rotation.blocker(self._api, manifest.keys, seen.reports)
         if pending or not rollout.saves_data:
             return replace(seen, pending=pending)
         if pending := self._continue("keys", lambda: commit.finish_keys(self._system, rollout, manifest)):

@@ -25,9 +25,12 @@ _WAIT_S = 45
 _GONE = (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT)
 
 
-def unsettled_operators(api: Api, namespace: str, since: float) -> Iterator[str]:
-    """Yield the operators of a namespace's data that are still going back, or have had no time to act since then."""
-    owners = [owner for owner in custom_workloads.read(api, namespace).values() if owner.has_data]
+def unsettled_operators(api: Api, namespaces: Collection[str], since: float, offline: Collection[str]) -> Iterator[str]:
+    """Yield the operators of the namespaces' data that are still going back, or have had no time to act since then.
+
+    An operator with a claim in these namespaces can start only after the release, so newer_pods.py deals with it.
+    """
+    owners = [owner for name in namespaces for owner in custom_workloads.read(api, name).values() if owner.has_data]
     accounts = {(home, account) for _, home, account in custom_workloads.operators(api, owners)}
     candidates = [
         {**item, "apiVersion": "apps/v1", "kind": kind}
@@ -35,11 +38,13 @@ def unsettled_operators(api: Api, namespace: str, since: float) -> Iterator[str]
         for item in (api.items(f"/apis/apps/v1/{kind.lower()}s") if accounts else ())
         if (item["metadata"]["namespace"], item["spec"]["template"]["spec"].get("serviceAccountName", "default"))
         in accounts
-        and not (item["metadata"]["namespace"] == namespace and custom_workloads.uses_claims(item["spec"]))
+        and not (item["metadata"]["namespace"] in namespaces and custom_workloads.uses_claims(item["spec"]))
     ]
     for operator, pods in listing.with_pods(api, candidates):
         is_stable = all(
-            workloads.is_serving(pod) and not workloads.instability(pod, since, time.time()) for pod in pods
+            workloads.is_serving(pod) and not workloads.instability(pod, since, time.time())
+            for pod in pods
+            if pod["spec"].get("nodeName") not in offline
         )
         if workloads.is_replacing_pods(operator) or not is_stable:
             yield f"the operator {title(operator)}"

@@ -314,7 +314,8 @@ def _save_data(rollout: Rollout, seen: Observation) -> Rollout:
         rollout = replace(rollout, blocked_drains=(), has_blocked_objects=False, has_unsaved_data=True, is_forced=False)
         message = f"paused, because the data of claims is not saved: {reason}. {_UNSAVED_REMEDY}. {_UNDO_REMEDY}"
         return transitions.pause(rollout, Trigger.PROBLEM, message)
-    rollout = replace(rollout.with_unsaved(None), has_unsaved_data=False, warning=_add_warning(rollout, message))
+    rollout = replace(rollout, has_blocked_objects=False, has_unsaved_data=False).with_unsaved(None)
+    rollout = replace(rollout, warning=_add_warning(rollout, message))
     return _wait(rollout, _Wait(WaitingFor.OBJECTS, "updating the applications"))
 
 

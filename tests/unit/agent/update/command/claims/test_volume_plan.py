@@ -125,12 +125,19 @@ def test_a_key_rotation_ends_before_the_copy(site: Site, target: ClaimData) -> N
     assert site.cluster.commit.finish_keys.called and not site.cluster.rollout.rotates_keys
 
 
-def test_refused_credentials_still_stop_a_round(site: Site, target: ClaimData) -> None:
+def test_refused_credentials_stop_a_round_unless_it_is_forced(site: Site, target: ClaimData) -> None:
     site.cluster.commit.refused_credentials.return_value = "cannot apply the binding"
     site.cluster.reports = dict.fromkeys(MACHINES, MachineReport(phase=Phase.DONE))
     site.update(SECOND)
     reconcile(site.cluster, 4)
     assert site.cluster.rollout.message == "cannot apply the binding" and not target.saved
+    with control.connect(site.cluster.system) as config_map:
+        control.modify(config_map, lambda _: replace(site.cluster.rollout, waited=10**6))
+    assert "resume --force" in run_until_paused(site)
+    resume(site, force=True)  # the update's objects may repair the webhook that refuses the binding
+    reconcile(site.cluster, 2)
+    assert target.saved and site.cluster.rollout.deploys(site.target)
+    assert not site.cluster.rollout.skips_objects, "the rollout still waits for the applications"
 
 
 def test_a_revocation_with_new_content_under_a_tag_names_the_risk_and_goes_first(
