@@ -62,7 +62,7 @@ def compare(inventory: Inventory, record: InventoryRecord, plan: Plan) -> ApplyR
     if (record.refused or not is_at_target) and not (plan.is_running or target.keeps_objects):
         warnings.append(
             f"{_OBJECTS} differ from the target, generation {target.build.number}, and change only while an update"
-            f" runs. Resume the update if it is paused. Otherwise run: {REAPPLY}"
+            f" runs. Let a running update finish, and resume a paused one. Otherwise run: {REAPPLY}"
         )
     if record.generation > max(target.confirmed.number, deployed.generation):
         warnings.append(
