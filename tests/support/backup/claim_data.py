@@ -40,6 +40,7 @@ class ClaimData:
     Attributes:
         clone_problem: Why clones fail, or "".
         target_problem: Why the backup target cannot be used, or "".
+        mixed: Namespace -> why its clones are not from one instant.
         saved: The name of each claim that an update has asked for, with the generation that the update installs.
         clones: The names of the existing clones, which are numbered from 1.
         copies: The copies at the target, with the numbers of their clones.
@@ -51,6 +52,7 @@ class ClaimData:
     def __init__(self, site: Site, patch: pytest.MonkeyPatch) -> None:
         self.clone_problem = ""
         self.target_problem = ""
+        self.mixed: dict[str, str] = {}
         self.saved: list[tuple[str, int]] = []
         self.clones: set[str] = set()
         self.copies: list[Copy] = []
@@ -88,6 +90,7 @@ class ClaimData:
         mixed: dict[str, str],
     ) -> Iterator[Outcome]:
         assert not self._site.cluster.rollout.deploys(self._site.target), "a hook could run during the copy"
+        mixed |= self.mixed
         for name in names:
             self.saved.append((name, before))
             number = len(self.saved)

@@ -121,9 +121,14 @@ def _save(system: System, api: Api, attempt: str) -> str:
         warnings.append(f"cloned, but not copied to the backup target: {abbreviate(cloned)}")
     if apart := sorted(mixed):
         warnings.append(f"not saved at one instant: {abbreviate(apart)} ({printable(mixed[apart[0]], 300)})")
+    records = {
+        claim.name: _record_of(system, claim, kept.get(claim.name), is_mixed=claim.namespace in mixed)
+        for claim in selection.affected
+        if claim.name not in attempted and claim.coverage.method != Method.OPTED_OUT
+    }
     _read_order(api, attempt)
     try:
-        _record(system, api, target, [claim for claim in selection.affected if claim.name not in attempted], kept)
+        _record(api, target, records)
     except (AgentError, OSError) as error:  # the update may repair a webhook that refuses Secrets
         require_force(f"a rollback could not name the copies, for lack of undo records: {short_reason(error)}")
     return "; ".join(warnings)
@@ -155,28 +160,25 @@ def _describe_missing(names: Sequence[str], outcomes: Mapping[str, Outcome], cla
     return text
 
 
-def _record(
-    system: System, api: Api, target: ClusterTarget, claims: Sequence[Claim], kept: Mapping[str, Outcome]
-) -> None:
+def _record(api: Api, target: ClusterTarget, records: Mapping[str, EarlierData]) -> None:
     """Record each claim, also without a copy: after a failed update, a later copy may have migrated data."""
     if target.way_back is None:
         return
     checkpoint = Checkpoint(api, target.way_back)
-    for claim in claims:
-        if claim.coverage.method != Method.OPTED_OUT:
-            record = _record_of(system, claim, kept.get(claim.name))._replace(plan=target.sequence)
-            checkpoint.forget(Kind.COPY, claim.name)  # the note that its data has returned, or an interrupted attempt
-            checkpoint.save(Kind.COPY, claim.name, record.document())
+    for name, record in records.items():
+        checkpoint.forget(Kind.COPY, name)  # the note that its data has returned, or an interrupted attempt
+        checkpoint.save(Kind.COPY, name, record._replace(plan=target.sequence).document())
 
 
-def _record_of(system: System, claim: Claim, outcome: Outcome | None) -> EarlierData:
+def _record_of(system: System, claim: Claim, outcome: Outcome | None, *, is_mixed: bool) -> EarlierData:
     if outcome is None:
         text = f"NOT COPIED. Its last good copy was {claim.result.last_good or 'unknown'}"
         return EarlierData(text, time=time.time())
     # The other control planes may lack a mounted disk.
     is_local = outcome.copy and backup_target.mount_point(system)
+    doubt = " (its namespace's data is NOT FROM ONE INSTANT)" if is_mixed else ""
     return EarlierData(
-        text=f"its data of {datetime.fromtimestamp(outcome.time, UTC):%Y-%m-%d %H:%M:%S} UTC",
+        text=f"its data of {datetime.fromtimestamp(outcome.time, UTC):%Y-%m-%d %H:%M:%S} UTC{doubt}",
         id=outcome.copy.id if outcome.copy else "",
         node=identity(system).node if is_local else "",
         clone=outcome.trace.clone,

@@ -180,6 +180,13 @@ def test_a_clone_makes_up_for_a_failed_copy(site: Site, target: ClaimData) -> No
     assert "warning: cloned, but not copied to the backup target: shop/db-0" in site.cluster.rollout.message
 
 
+def test_the_plan_of_a_rollback_names_clones_of_different_times(site: Site, data: ClaimData, capsys: Output) -> None:
+    data.mixed["shop"] = "the pause is too short"
+    site.finish(SECOND)
+    site.run(command.roll_back, dry_run=True)
+    assert "NOT FROM ONE INSTANT" in capsys.readouterr().out
+
+
 def test_without_a_target_only_a_failed_clone_pauses(site: Site, data: ClaimData, capsys: Output) -> None:
     site.claims.append(claim("shop/remote", is_local=False))
     data.clone_problem = "the disk is too full"
