@@ -12,14 +12,17 @@ from nodebake.agent.host.system import System
 from nodebake.agent.restore.application import postgres
 from nodebake.agent.volume_service import holds
 from nodebake.agent.volumes.directory import LocalVolume
+from tests.support.needs import unavailable
 
 PROGRAMS = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
 
 
 @pytest.mark.slow
 @pytest.mark.needs("root")
-@pytest.mark.skipif(PROGRAMS is None, reason="needs the Debian package postgresql")
 def test_the_promoted_instance_wins_over_a_former_primary_and_a_replica(monkeypatch):
+    if PROGRAMS is None:
+        unavailable("initdb not found: apt install postgresql")
+
     def run(program, instance, *arguments):
         command = [PROGRAMS / program, "-D", f"{folder}/{instance}/pgdata", *arguments]
         subprocess.run(command, check=True, user="nobody", cwd="/", stdout=subprocess.DEVNULL)
