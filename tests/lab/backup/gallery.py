@@ -72,19 +72,11 @@ def check_copies(lab: Lab, output: str, target: str) -> int:
         repositories = f"{target}/{lab.cluster.name}"
         machine.run("bash", "-ec", _RESTORE, "bash", repositories, uids[claim], copies[claim], f"{_RESTORED}/{name}")
     restored = Path(f"/proc/{machine.pid}/root{_RESTORED}")
-    return _check_instant(restored / "rows", restored / "files")
+    return check_instant(restored / "rows", restored / "files")
 
 
-def check_clones(lab: Lab) -> int:
-    """Assert that the clones of the last update are from one instant, and return their number of rows."""
-    clones = {}
-    for name, node in NODES.items():
-        set_aside = Path(f"/proc/{lab.machine(node).pid}/root/srv/volumes/claims/.nodebake")
-        [clones[name]] = set_aside.glob(f"*_{NAMESPACE}_data-{name}-0/before-*")
-    return _check_instant(clones["rows"], clones["files"])
-
-
-def _check_instant(rows_volume: Path, files_volume: Path) -> int:
+def check_instant(rows_volume: Path, files_volume: Path) -> int:
+    """Assert that the data of both volumes is from one instant, and return the number of rows."""
     image = rootfs.obtain(third_party.POSTGRESQL_15)
     command = ["unshare", "--mount", "sh", "-ec", _LIST_ROWS, "sh", rows_volume, image, third_party.POSTGRESQL_15_PATH]
     rows = set(map(int, host.run(command).stdout.split()))

@@ -10,6 +10,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -151,12 +152,21 @@ def reboot(site: Site) -> None:
 def upgrade(site: Site) -> None:
     """No object of the database's namespace changes, but its claims are cloned."""
     site.copy_started = time.time()
-    output = site.run(f"update {last_bundle(site.lab.build)} --yes")
+    site.run(f"update {last_bundle(site.lab.build)} --yes")
     site.version = plant.NEW
     site.check()
-    for name in plant.instances(site.lab):
-        assert any(" first" in line and line.endswith(f" {plant.NAMESPACE}/{name}") for line in output.splitlines())
-    report(f"the clones are from one instant, with {gallery.check_clones(site.lab)} rows")
+    for name, pod in plant.instances(site.lab).items():
+        clone = find_clone(site.lab, pod["spec"]["nodeName"], f"{plant.NAMESPACE}/{name}")
+        assert (clone / "pgdata/PG_VERSION").exists()
+    clones = {name: find_clone(site.lab, node, gallery.CLAIMS[name]) for name, node in gallery.NODES.items()}
+    report(f"the clones are from one instant, with {gallery.check_instant(clones['rows'], clones['files'])} rows")
+
+
+def find_clone(lab: Lab, node: str, claim: str) -> Path:
+    """Return the directory that the update has set aside for NAMESPACE/CLAIM."""
+    set_aside = Path(f"/proc/{lab.machine(node).pid}/root/srv/volumes/claims/.nodebake")
+    [clone] = set_aside.glob(f"*_{claim.replace('/', '_')}/before-*")
+    return clone
 
 
 def roll_back(site: Site) -> None:
@@ -183,9 +193,7 @@ def lose_a_replica(site: Site) -> None:
 
     def remedies() -> list[str]:
         problems = json.loads(machine.run("nodebake status --json", check=False).stdout)["problems"]
-        return re.findall(
-            rf"(?m)^the data of the claim {plant.NAMESPACE}/{name} is gone.*?: (kubectl .*)", "\n".join(problems)
-        )
+        return re.findall(rf"{plant.NAMESPACE}/{name} is gone.*copy it: (.*)", "\n".join(problems))
 
     [remedy] = lab.wait(remedies, BOOT, "status names the lost volume")
     on_workstation(lab, remedy)
