@@ -23,14 +23,15 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
+from datetime import datetime
 from enum import IntEnum
 from itertools import chain, islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from textwrap import shorten
-from typing import IO, Any
+from typing import IO, Any, TypeVar
 
 COMMANDS = (
     "status",
@@ -98,6 +99,8 @@ WHICH_KUBECONFIG = (
     "     take the newest NAME.conf from the build host"
 )
 START_S = 120  # for the pod to start, and again for the plug-in to connect
+SILENT_S = 15  # a kubelet renews its lease every 10 s. Its Node stays Ready for a minute longer
+CONNECT_S = 5  # for an API server's first answer, if the kubeconfig has another server
 LINGER_S = 15  # for the last output, after the unit has ended
 JOB_S = 24 * 3600  # ends a forgotten prompt, and a Job whose pod never starts
 OUTAGE_S = 3600  # the only API server may be on a machine that restarts twice
@@ -111,6 +114,7 @@ BLOB_NAME = re.compile(rb'"(blobs/[0-9a-f]{64})"')  # the manifest is not verifi
 # The end of a certificate's validity in DER: a SEQUENCE of two UTCTime or GeneralizedTime (RFC 5280, section 4.1.2.5)
 NOT_AFTER = re.compile(rb"\x30[\x1e-\x22][\x17\x18][\x0d\x0f]\d+Z(?:\x17\x0d|\x18\x0f20)(\d\d)(\d\d)(\d\d)\d{6}Z")
 HEADER = struct.Struct("!BI")  # a frame's kind and length
+Result = TypeVar("Result")
 
 
 class PluginError(Exception):
@@ -257,6 +261,7 @@ class Kubectl:
     def __init__(self, options: Sequence[str]) -> None:
         self._options = options
         self._contexts: list[str] = []  # the first is in use
+        self._reached = ""  # the context that has answered last
         self.certificate = b""  # the client's, in DER
 
     @property
@@ -310,11 +315,17 @@ class Kubectl:
     def get(self, *words: str) -> Any:
         """Return the result of `kubectl get`, or None if it is empty."""
         errors = []
-        for _ in range(len(self._contexts) or 1):
+        action = f"read {words[0]}"
+        for alternatives in reversed(range(len(self._contexts) or 1)):
             try:
-                return json.loads(self.run(f"read {words[0]}", "get", "--output=json", *words) or "null")
+                # kubectl would wait for a dead server several times, to discover its resources.
+                if alternatives and self._contexts[0] != self._reached:
+                    self.run(action, "get", "--raw=/version", f"--request-timeout={CONNECT_S}s")
+                    self._reached = self._contexts[0]
+                return json.loads(self.run(action, "get", "--output=json", *words) or "null")
             except PluginError as error:
                 errors.append(error)
+                self._reached = ""
                 self._contexts = self._contexts[1:] + self._contexts[:1]
         self.load_contexts()  # the operator may replace the file
         raise next((error for error in errors if NO_ACCESS.search(str(error))), errors[0])
@@ -372,6 +383,20 @@ def condition(node: Any, name: str) -> str:
     return next((item["status"] for item in node["status"].get("conditions", ()) if item["type"] == name), "Unknown")
 
 
+def heartbeats(kubectl: Kubectl, nodes: Sequence[Any]) -> dict[str, datetime]:
+    """Return name -> the time when a Node's kubelet has renewed its lease, by the kubelet's clock."""
+    names = [node["metadata"]["name"] for node in nodes]
+    try:
+        result = kubectl.get("leases", *names, "--namespace=kube-node-lease", "--ignore-not-found") or {"items": []}
+    except PluginError:  # the command itself needs no access to leases
+        return {}
+    return {
+        lease["metadata"]["name"]: datetime.fromisoformat(lease["spec"]["renewTime"].replace("Z", "+00:00"))
+        for lease in result.get("items", [result])
+        if "renewTime" in lease["spec"]
+    }
+
+
 def choose_nodes(kubectl: Kubectl, name: str | None, *, prefers_leader: bool) -> list[Any]:
     """Return the named Node, or the control planes with the best one first.
 
@@ -387,12 +412,15 @@ def choose_nodes(kubectl: Kubectl, name: str | None, *, prefers_leader: bool) ->
         raise PluginError(f"{problem}\n  -> choose a name from `kubectl get nodes`, or {USE_A_LOGIN}")
     rollout = last_rollout(kubectl)
     busy = rollout.get("assignments", {})
+    renewed = heartbeats(kubectl, nodes) if len(nodes) > 1 else {}
+    silent = [machine for machine in renewed if (max(renewed.values()) - renewed[machine]).total_seconds() > SILENT_S]
     kubectl.avoid(busy)
 
     def drawbacks(node: Any) -> tuple[bool, ...]:
         machine = node["metadata"]["name"]
         is_follower = prefers_leader and machine != rollout.get("leader")
-        return condition(node, "Ready") != "True", machine in busy, "unschedulable" in node["spec"], is_follower
+        is_unready = condition(node, "Ready") != "True"
+        return machine in silent, is_unready, machine in busy, "unschedulable" in node["spec"], is_follower
 
     return sorted(nodes, key=drawbacks)
 
@@ -434,8 +462,12 @@ def job(name: str, node: Any, image: str, *, is_restore: bool = False) -> dict[s
 
 
 @contextmanager
-def running_pod(kubectl: Kubectl, name: str, node: Any, *, is_restore: bool) -> Iterator[str]:
-    """Create the Job `name`, yield the name of its pod, and delete both."""
+def running_pod(kubectl: Kubectl, name: str, node: Any, *, is_restore: bool, has_alternative: bool) -> Iterator[str]:
+    """Create the Job `name`, yield the name of its pod, and delete both.
+
+    Args:
+        has_alternative: Another machine can run the command, so do not wait for a kubelet that has fallen silent.
+    """
     image = kubectl.get("daemonset/nodebake-probe")["spec"]["template"]["spec"]["containers"][0]["image"]
     selector = f"--selector=job-name={name}"
     running = ("pods", selector, "--field-selector=status.phase=Running")
@@ -443,7 +475,14 @@ def running_pod(kubectl: Kubectl, name: str, node: Any, *, is_restore: bool) -> 
     try:
         kubectl.run("create a Job", "create", "--validate=false", "-f-", stdin=json.dumps(manifest))
         deadline = time.monotonic() + START_S
+        heartbeat = heartbeats(kubectl, [node]) if has_alternative else {}
+        heartbeat_due = time.monotonic() + SILENT_S
         while not (pods := kubectl.get(*running)["items"]):
+            if heartbeat and time.monotonic() > heartbeat_due:
+                previous, heartbeat = heartbeat, heartbeats(kubectl, [node])
+                if heartbeat == previous:
+                    raise PodError(f"cannot start a pod: the kubelet has been silent for {SILENT_S} s")
+                heartbeat_due = time.monotonic() + SILENT_S
             if time.monotonic() > deadline:
                 remedy = f"see `kubectl -n kube-system events | grep {name}`. Or {USE_A_LOGIN}"
                 raise PodError(f"cannot start a pod within {START_S} s\n  -> {remedy}")
@@ -461,7 +500,7 @@ def serve_command(source_bytes: int, words: Sequence[str]) -> list[str]:
 
 
 @contextmanager
-def connected(kubectl: Kubectl, node: Any, words: Sequence[str]) -> Iterator[Channel]:
+def connected(kubectl: Kubectl, node: Any, words: Sequence[str], *, has_alternative: bool) -> Iterator[Channel]:
     """Yield a channel to serve(). The command's words are arguments of `kubectl exec`, so the audit log has them."""
     name = f"kubectl-nodebake-{os.urandom(5).hex()}"
     source = Path(__file__).read_bytes()
@@ -469,7 +508,7 @@ def connected(kubectl: Kubectl, node: Any, words: Sequence[str]) -> Iterator[Cha
     unit += ["--property=PrivateTmp=yes", "--working-directory=/var/tmp", "--setenv=OPENSSL_CONF=/dev/null"]
     unit += [word.replace("$", "$$") for word in serve_command(len(source), words)]  # systemd expands variables
     log(f"running on {node['metadata']['name']}")
-    with running_pod(kubectl, name, node, is_restore=words[0] == "restore") as pod:
+    with running_pod(kubectl, name, node, is_restore=words[0] == "restore", has_alternative=has_alternative) as pod:
         command = [*kubectl.command, "exec", "--stdin", pod, "--", *ON_HOST, *unit]
         process: Any = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         try:
@@ -484,6 +523,21 @@ def connected(kubectl: Kubectl, node: Any, words: Sequence[str]) -> Iterator[Cha
                 # a minute after its last write, it could no longer pass on the end of the input.
                 process.communicate(b"\0", timeout=10)
             process.kill()
+
+
+def on_first_machine(
+    kubectl: Kubectl, nodes: Sequence[Any], words: Sequence[str], talk: Callable[[Channel], Result]
+) -> Result:
+    """Run a command on the first of these Nodes where a pod starts, and return the result of `talk`."""
+    *preferred, last = nodes
+    for node in preferred:
+        try:
+            with connected(kubectl, node, words, has_alternative=True) as channel:
+                return talk(channel)
+        except PodError:
+            log(f"no pod has started on {node['metadata']['name']}, trying another control plane")
+    with connected(kubectl, last, words, has_alternative=False) as channel:
+        return talk(channel)
 
 
 def size_of(path: Path) -> int:
@@ -691,28 +745,26 @@ def follow(states: Iterator[tuple[Any, str]]) -> int:
 def run_command(kubectl: Kubectl, node_name: str | None, request: Request) -> int | None:
     """Run a command on the first machine where a pod starts. Return the result of receive_result()."""
 
-    def run_on(node: Any) -> int | None:
-        with connected(kubectl, node, request.words) as channel:
-            request.send(channel)
-            if request.may_ask:
-                threading.Thread(target=send_answers, args=[channel], daemon=True).start()
-            return receive_result(channel, request.download)
+    def talk(channel: Channel) -> int | None:
+        request.send(channel)
+        if request.may_ask:
+            threading.Thread(target=send_answers, args=[channel], daemon=True).start()
+        return receive_result(channel, request.download)
 
-    *preferred, last = choose_nodes(kubectl, node_name, prefers_leader=bool(request.control))
-    for node in preferred:
-        try:
-            return run_on(node)
-        except PodError:
-            log(f"no pod has started on {node['metadata']['name']}, trying another control plane")
-    return run_on(last)
+    nodes = choose_nodes(kubectl, node_name, prefers_leader=bool(request.control))
+    return on_first_machine(kubectl, nodes, request.words, talk)
 
 
 def write_receipt(kubectl: Kubectl, node_name: str | None, directory: Path | None) -> None:
     """Fetch the receipt from a control plane, and save it in `directory`, or else where the last one is."""
-    with connected(kubectl, choose_nodes(kubectl, node_name, prefers_leader=True)[0], ["receipt", "--json"]) as channel:
+
+    def talk(channel: Channel) -> bytes:
         channel.send(Frame.REQUEST, json.dumps({"uploads": {}, "receipt": True}).encode())
         channel.receive()
-        content = channel.receive()[1]
+        return channel.receive()[1]
+
+    nodes = choose_nodes(kubectl, node_name, prefers_leader=True)
+    content = on_first_machine(kubectl, nodes, ["receipt", "--json"], talk)
     cluster = RECEIPT_CLUSTER.search(content)
     if not cluster:
         raise PluginError("cannot get a receipt: the machine has sent something else. Try another one with --node NAME")

@@ -48,7 +48,7 @@ class Workstation:
 
 
 @contextmanager
-def connected(kubectl: Any, node: Any, words: Sequence[str]) -> Iterator[plugin.Channel]:
+def connected(kubectl: Any, node: Any, words: Sequence[str], **_: bool) -> Iterator[plugin.Channel]:
     program = f"__name__ = 'machine'; exec(open({plugin.__file__!r}).read()); serve()"
     command = [sys.executable, "-BISc", program, *words]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:

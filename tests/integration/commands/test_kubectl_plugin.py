@@ -7,10 +7,13 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -27,6 +30,7 @@ from tests.support import samples
 from tests.support.kubernetes.plane import Stand, begun, eventually, is_ready
 from tests.support.machines.layout import on_loopback
 
+LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 KUBECTL = """#!/bin/bash
 set -- "${{@/--wait=false/--force}}" # no kubelet confirms a deletion
 if [[ " $* " != *" exec "* ]]; then exec {kubectl} "${{@/status.phase=Running/status.phase=Pending}}"; fi
@@ -92,6 +96,11 @@ class Workstation:
             "PATCH", f"{CONFIG_MAPS}/{CONFIG_MAP}", config_map, query={"fieldManager": "test"}, kind=APPLY
         )
 
+    def renew_lease(self, node: str, seconds_ago: int = 0) -> None:
+        renewed = datetime.now(UTC) - timedelta(seconds=seconds_ago)
+        lease = resource("coordination.k8s.io/v1", "Lease", node, spec={"renewTime": f"{renewed:%FT%T.%fZ}"})
+        self.stand.admin.call("PATCH", f"{LEASES}/{node}", lease, query={"fieldManager": "test"}, kind=APPLY)
+
     def start(self, script: str, nodebake: str = "") -> subprocess.Popen[str]:
         """Start a script. `nodebake` is the shell code that stands for the machine's command."""
         self.install("nodebake", f"#!/bin/sh\n{nodebake}\n")
@@ -113,6 +122,7 @@ def workstation(stand: Stand, binaries: Path, tmp_path: Path) -> Iterator[Workst
     workstation.log_in("alice", "system:masters")
     yield workstation
     stand.control_plane.call("DELETE", CONFIG_MAPS, query={"fieldSelector": f"metadata.name={CONFIG_MAP}"})
+    stand.admin.call("DELETE", LEASES)
     assert not list(stand.admin.items("/apis/batch/v1/jobs"))
     assert not list(stand.admin.items("/api/v1/pods"))
 
@@ -205,6 +215,36 @@ def test_the_next_machine_is_tried_if_no_pod_starts(workstation: Workstation) ->
     workstation.run("sed -i 's/^START_S = 120/START_S = 10/' kubectl-nodebake")
     output = workstation.run("echo y | kubectl nodebake update rollback", 'read answer; echo "$answer: $*"')
     assert "no pod has started on control-2" in output and output.count("y: update rollback") == 1
+
+
+@pytest.mark.parametrize("dead_for_s", [0, 66])
+def test_a_living_server_answers_while_a_dead_one_is_still_ready(workstation: Workstation, dead_for_s: int) -> None:
+    """The dead control-2 has the current context. Its address never answers, and its pods never start."""
+    workstation.run("sed -i 's/phase=Pending/&,spec.nodeName=control-3/' kubectl")
+    workstation.renew_lease("control-2", dead_for_s)
+    workstation.renew_lease("control-3")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        workstation.use_contexts(
+            control_2=f"https://127.0.0.1:{silent.getsockname()[1]}", control_3=workstation.stand.server
+        )
+        started = time.monotonic()
+        output = workstation.run("kubectl nodebake status", "echo healthy")
+    assert time.monotonic() - started < kubectl_plugin.START_S / 2
+    assert output.endswith("running on control-3\nhealthy\n")
+    assert ("running on control-2" in output) == (dead_for_s == 0)
+
+
+def test_a_slow_machine_is_not_taken_for_a_dead_one(workstation: Workstation) -> None:
+    workstation.run("cp kubectl prompt; sed -i 's/phase=Pending/phase=Running/' kubectl")
+    workstation.run("sed -i 's/^SILENT_S = 15/SILENT_S = 4/' kubectl-nodebake")
+    workstation.renew_lease("control-2")
+    with workstation.start("kubectl nodebake status", "echo healthy") as process:
+        read_until(process, "running on control-2")
+        for _ in range(24):
+            workstation.renew_lease("control-2")
+            time.sleep(0.5)
+        (workstation.folder / "prompt").replace(workstation.folder / "kubectl")
+        assert process.communicate()[0] == "healthy\n"
 
 
 def test_a_rollback_outlasts_the_update_of_its_only_machine(workstation: Workstation) -> None:
