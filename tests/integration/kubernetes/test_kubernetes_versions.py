@@ -27,6 +27,7 @@ from tests.lab.kubernetes.kubernetes_versions import NEWEST
 from tests.support import samples
 from tests.support.cache import TEST_CACHE
 from tests.support.kubernetes.plane import Stand, begun, eventually, is_ready
+from tests.support.kubernetes.tolerations import wait_for_fast_failover
 from tests.support.machines.layout import on_loopback
 from tests.support.needs import unavailable
 from tests.support.upstream import KUBERNETES_1_34
@@ -91,6 +92,7 @@ def check_objects_and_policies(stand: Stand) -> None:
     )
     eventually(lambda: "the limit for its kind" in refusal(stand, leases, large), "sizes are limited")
     eventually(lambda: node_of_probe(stand) == "control-1", "a mutating policy binds the probe pod")
+    wait_for_fast_failover(stand.admin)
 
 
 def node_of_probe(stand: Stand) -> str | None:

@@ -33,6 +33,12 @@ _REMEDY = f"Only namespaces with the label {_LEVEL}=privileged may use such a ma
 _IS_SCHEDULER = "authorizer.group('').resource('pods').subresource('binding').check('create').allowed()"
 _SELECTED_NODE = ("volume.kubernetes.io/selected-node", "volume.alpha.kubernetes.io/selected-node")
 FILES = OVERLAYS / "control-plane/etc/kubernetes/admission"
+_NODE_FAILURES = ("not-ready", "unreachable")
+_DEFAULT_TOLERATION_S = 300  # from the admission plugin DefaultTolerationSeconds
+# Kubernetes notices a dead node after 55 s, or after 80 s if the node also led the controller-managers.
+_SHORT_TOLERATION_S = 20
+# No other node can write to these volumes. A hostPath may be a network mount.
+_PRIVATE_VOLUMES = ("configMap", "downwardAPI", "emptyDir", "image", "projected", "secret")
 _STATIC_SUFFIX = ".static.k8s.io"  # from Kubernetes 1.36 on, only files may have such names
 
 
@@ -169,6 +175,39 @@ def probe_binding(kubernetes: MinorVersion) -> list[Object]:
             "objectSelector": {"matchLabels": {PROBE_LABEL: "true"}},
             "resourceRules": [_rule("", "pods", "CREATE")],
         },
+        reinvocationPolicy="Never",
+        mutations=[{"patchType": "JSONPatch", "jsonPatch": patch}],
+    )
+
+
+def fast_failover(cluster: Cluster) -> list[Object]:
+    """Return the policy that lets a controller replace its pods on a dead node sooner, unless they have stored data.
+
+    The API server adds its default tolerations before any policy runs, so the policy recognizes them by their values.
+    If the operator sets these defaults, the policy matches no pod, and replaces its earlier version.
+    """
+    flags = dict(cluster.settings.api_server)
+    has_own_defaults = any(f"default-{state}-toleration-seconds" in flags for state in _NODE_FAILURES)
+    taints = [f"node.kubernetes.io/{state}" for state in _NODE_FAILURES]
+    is_default = f"item.?key.orValue('') in {taints} && item.?tolerationSeconds.orValue(0) == {_DEFAULT_TOLERATION_S}"
+    is_private = " || ".join(f"has(volume.{kind})" for kind in _PRIVATE_VOLUMES)
+    conditions = {
+        "enabled": json.dumps(not has_own_defaults),
+        # A StatefulSet waits until the node confirms the end of its pod, so an earlier eviction would gain nothing.
+        "replaceable": "object.metadata.?ownerReferences.orValue([])"
+        ".exists(owner, owner.?controller.orValue(false) && !(owner.kind in ['StatefulSet', 'Node']))",
+        "private-volumes": f"object.spec.?volumes.orValue([]).all(volume, {is_private})",
+        "default-tolerations": f"object.spec.?tolerations.orValue([]).filter(item, {is_default}).size() == 2",
+    }
+    path = "'/spec/tolerations/' + string(index) + '/tolerationSeconds'"
+    shorten = f"JSONPatch{{op: 'replace', path: {path}, value: {_SHORT_TOLERATION_S}}}"
+    patch = {"expression": f"object.spec.tolerations.transformList(index, item, {is_default}, {shorten})"}
+    return _mutating(
+        cluster.kubernetes,
+        "nodebake-fast-failover",
+        failurePolicy="Ignore",  # the pod then keeps the default tolerations
+        matchConstraints={"resourceRules": [_rule("", "pods", "CREATE")]},
+        matchConditions=[{"name": name, "expression": expression} for name, expression in conditions.items()],
         reinvocationPolicy="Never",
         mutations=[{"patchType": "JSONPatch", "jsonPatch": patch}],
     )

@@ -55,6 +55,7 @@ def other_objects(cluster: Cluster, image: Mapping[str, str]) -> list[Object]:
         *admission.request_quota(),
         *admission.event_quota(cluster.kubernetes),
         *admission.probe_binding(cluster.kubernetes),
+        *admission.fast_failover(cluster),
         *admission.placement(cluster),
         *(_coredns(cluster, image["coredns"]) if cluster.core_dns else ()),
         _probe(image["pause"]),
