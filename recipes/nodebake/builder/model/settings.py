@@ -36,6 +36,12 @@ class Settings:
     kube_proxy: str = ""
 
     @property
+    def has_own_node_port_rules(self) -> bool:
+        """True if the operator chooses the addresses of NodePorts, or another mode of kube-proxy than nftables."""
+        fields = json.loads(self.kube_proxy or "{}")
+        return "nodePortAddresses" in fields or fields.get("mode", "nftables") != "nftables"
+
+    @property
     def effective_pod_security(self) -> dict[str, Any]:
         """The defaults and exemptions that the API servers get. The cluster needs the exemption of kube-system."""
         fields = merge({"defaults": _POD_SECURITY_DEFAULTS, "exemptions": {}}, json.loads(self.pod_security or "{}"))

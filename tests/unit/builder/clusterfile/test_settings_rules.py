@@ -177,6 +177,23 @@ def test_the_fields_of_kube_proxy_merge_into_its_configuration(tmp_path: Path) -
     assert configuration["nftables"] == {"masqueradeAll": False, "minSyncPeriod": "1s", "syncPeriod": "9s"}
 
 
+@pytest.mark.parametrize(
+    ("proxy", "is_routed"),
+    [
+        ("{config: {mode: nftables}}", True),
+        ("{config: {mode: iptables}}", False),
+        ("{config: {nodePortAddresses: [primary]}}", False),
+        ("false", False),
+    ],
+)
+def test_the_operators_proxy_settings_decide_about_the_virtual_ip(tmp_path: Path, proxy: str, is_routed: bool) -> None:
+    loaded = load(tmp_path, cluster(f"kubernetes: {{virtualIP: 192.168.10.9, kubeProxy: {proxy}}}"))
+    files = texts(loaded, loaded.node("p1"))
+    script = "/usr/local/lib/nodebake/route-node-ports"
+    assert f"ExecStartPre=-{script}\n" in files["/etc/systemd/system/api-vip.service.d/nodebake-node-ports.conf"]
+    assert ("add rule" in files[script]) == is_routed
+
+
 def test_a_cluster_without_kube_proxy_has_only_its_kubeconfig(tmp_path: Path) -> None:
     loaded = load(tmp_path, cluster("kubernetes: {kubeProxy: false}"))
     for machine in (loaded.node("p1"), loaded.node("w1")):
