@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 from nodebake.protocol.backups.claims import Method
 from nodebake.protocol.kubernetes import workloads
@@ -12,13 +13,14 @@ from nodebake.protocol.types import Json
 
 from ...backup_store import series
 from ...backup_store.bound_claims import Claim
-from ...kube.client import METADATA_LIST, Api
+from ...kube.client import METADATA_LIST, Api, ApiError
 from ...kube.resources import NODES
 from ...volumes import set_aside_list
 from ...volumes.directory import EXISTING
 from .overview import Kind, Problem
 
 _TOGETHER_S = 60  # a StatefulSet can create the claims of several pods in parallel
+_BOOTSTRAP_S = 600  # a new Cluster may have to wait for the deletion of an earlier one's claims
 
 
 def problems(api: Api, claims: Sequence[Claim]) -> Iterator[Problem]:
@@ -39,8 +41,8 @@ def problems(api: Api, claims: Sequence[Claim]) -> Iterator[Problem]:
         for entry in set_aside_list.readable_entries(node):
             if entry.is_deleted and entry.claim in undecided and entry.uid != undecided[entry.claim].uid:
                 earlier.append((entry.claim, node["metadata"]["name"], entry.deleted_at))
-    scaled_since = _scaled_since(api, claims) if earlier else {}
-    places = {name: place for name, place, time in earlier if time < scaled_since.get(name, math.inf)}
+    explained_since = _scaled_since(api, claims) | _replicated_since(api, claims) if earlier else {}
+    places = {name: place for name, place, time in earlier if time < explained_since.get(name, math.inf)}
     for name, place in sorted(places.items()):
         command = f"kubectl nodebake restore {name}"
         text = (
@@ -72,6 +74,19 @@ def _scaled_since(api: Api, claims: Sequence[Claim]) -> dict[str, float]:
         if prefix in sets and _created(claim.manifest) - oldest[prefix] < _TOGETHER_S:
             found[claim.name] = sets[prefix]
     return found
+
+
+def _replicated_since(api: Api, claims: Sequence[Claim]) -> dict[str, float]:
+    """Return claim -> the creation time of its CloudNativePG Cluster, if that has filled the claim from its primary.
+
+    The claims of another operator need not be replicas of each other.
+    """
+    clusters = {}
+    with suppress(ApiError):  # the operator is not installed
+        items = api.items("/apis/postgresql.cnpg.io/v1/clusters", accept=METADATA_LIST)
+        clusters = {item["metadata"]["uid"]: _created(item) for item in items}
+    times = [(claim, clusters.get(workloads.custom_owner(claim.manifest).get("uid"), math.inf)) for claim in claims]
+    return {claim.name: time for claim, time in times if _created(claim.manifest) > time + _BOOTSTRAP_S}
 
 
 def _created(item: Json) -> float:

@@ -98,3 +98,22 @@ def test_a_new_claim_is_a_problem_unless_scaling_explains_it(
         api = cluster(claims, session.result_for(new, copies), statefulsets=[stateful_set])
     texts = [problem.text for problem in recreated_claims.problems(api, bound_claims.read(api, True))]
     assert [f"shop/data-db-9 was created again, and {place}" in text for text in texts] == [True] * is_reported
+
+
+@pytest.mark.parametrize(
+    ("owner", "cluster_day", "claim_day", "is_reported"),
+    [
+        ("cluster", 1, 9, False),
+        ("another operator", 1, 9, True),
+        ("cluster", 8, 9, True),  # the data belongs to an earlier Cluster
+        ("cluster", 5, 5, True),  # the Cluster was created again while the earlier claim was still being deleted
+    ],
+)
+def test_a_replica_that_cloudnativepg_has_replaced_is_no_problem(owner, cluster_day, claim_day, is_reported):
+    reference = {"apiVersion": "postgresql.cnpg.io/v1", "kind": "Cluster", "name": "db", "uid": owner}
+    entry = {"volume": f"/claims/pvc-{OLD_UID}_shop_db-2", "name": "deleted-20270105T000100Z-01234567"}
+    node = {"name": "worker-1", "annotations": {set_aside_list.ANNOTATION: json.dumps({"entries": [entry]})}}
+    database = {"metadata": {"uid": "cluster", "creationTimestamp": on(cluster_day).isoformat()}}
+    claims = [claim("db-2", claim_day, ownerReferences=[reference])]
+    api = cluster(claims, clusters=[database], nodes=[{"metadata": node}])
+    assert len(list(recreated_claims.problems(api, bound_claims.read(api, True)))) == is_reported
