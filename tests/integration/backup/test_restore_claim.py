@@ -469,8 +469,10 @@ def settle(site: Site, copy: Copy) -> site_claims.Outcome:
     """Do what `restore site` does for a claim if the target has only this copy."""
     [claim] = [claim for claim in bound_claims.read(site.stand.admin, True) if claim.name == copy.name]
     found = catalog.Catalog(copies=[copy], target=site.copies().target)
-    times = site_claims.Times(site.system, Progress("backup"), [claim])
-    return site_claims.SiteClaims(site.stand.admin, found, (), True, site_claims.COMMAND, times).settle(claim)
+    claims = site_claims.SiteClaims(
+        site.stand.admin, found, (), True, site_claims.COMMAND, site.system, Progress("backup"), [claim]
+    )
+    return claims.settle(claim)
 
 
 def test_the_node_reports_a_lost_volume_until_it_is_restored(site: Site) -> None:

@@ -291,7 +291,7 @@ def test_after_helm_uninstall_the_later_moments_are_passed_over(shop: Shop) -> N
     output = shop.run("--keep-data")
     assert re.search(rf"passed over: moment {later} .*: it lacks Helm release {shop.name}/app", output)
     shop.assert_back(NEWER)
-    assert shop.site.set_aside(shop.name) == [("replaced", NEWER)], "the clone"
+    assert not shop.site.set_aside(shop.name)
     assert shop.site.stand.found(f"{ROLES}/{shop.name}-reader")
     assert shop.site.stand.found(f"/apis/{RBAC}/v1/namespaces/default/rolebindings/{shop.name}-viewer")
     with backup_target.attached(shop.site.system) as target:
@@ -361,7 +361,7 @@ def test_a_repetition_finishes_a_restore_that_was_interrupted_again_and_again(sh
     shop.site.starts.clear()
     assert "finishes the restore" in shop.run()
     shop.assert_back("written after the restore")
-    assert shop.site.set_aside(shop.name) == [("replaced", NEWER)]
+    assert shop.site.set_aside(shop.name) == ([] if options else [("replaced", NEWER)])
 
 
 @pytest.mark.long
@@ -666,6 +666,12 @@ def test_an_operator_gets_its_webhook_before_it_is_ready_and_the_policy_afterwar
     update(shop.site)
     shop.back_up()
     shop.helm("uninstall", "app")
+    with pytest.MonkeyPatch.context() as patch:  # this attempt ends with a backup, which the next one uses
+        patch.setattr(work.pods, "unready", lambda *_: ["the operator"])
+        patch.setattr(work, "_READY_S", 0)
+        with pytest.raises(AgentError, match="not all workloads are ready"):
+            shop.run()
+    shop.run("--cancel")
     policies = []
 
     def start_operator(*_: object) -> list[str]:
@@ -679,3 +685,4 @@ def test_an_operator_gets_its_webhook_before_it_is_ready_and_the_policy_afterwar
     shop.run()
     [live] = shop.api.call("GET", path)["webhooks"]
     assert (policies, live["failurePolicy"], live["clientConfig"]["caBundle"]) == (["Ignore"], "Fail", "cmVuZXdlZA==")
+    assert "nodebake.local/relaxed-webhooks" not in shop.api.call("GET", path)["metadata"]["annotations"]

@@ -203,8 +203,8 @@ def _restore_claims(
     """Print and return an outcome for each claim of the cluster, and for those that only the target knows."""
     bound = {claim.name: claim for claim in bound_claims.read(api, True)}
     needed = [copy for copy in found.last_good_copies() if copy.name in bound and copy.name not in options.omitted]
-    times = site_claims.Times(system, progress, list(bound.values()))
-    claims = SiteClaims(api, found, options.omitted, choice.are_trusted(needed), options.again, times)
+    is_trusted = choice.are_trusted(needed)
+    claims = SiteClaims(api, found, options.omitted, is_trusted, options.again, system, progress, bound.values())
     outcomes = []
     for name, claim in bound.items():
         failure = Outcome(name, Fate.MISSING, f"of this error. To choose other data, run: sudo nodebake restore {name}")

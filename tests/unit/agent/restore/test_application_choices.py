@@ -9,9 +9,9 @@ import pytest
 from nodebake.agent.backup import choice
 from nodebake.agent.backup.namespace_restores import Progress
 from nodebake.agent.backup_store.index import Instant, Moment
-from nodebake.agent.backup_store.objects import Objects
+from nodebake.agent.backup_store.objects import Objects, State
 from nodebake.agent.controller.inventory import title
-from nodebake.agent.restore.application import data, main, moments, plan, pods, work
+from nodebake.agent.restore.application import data, main, moments, plan, pods, postgres, work
 from nodebake.protocol.errors import AgentError
 
 SECRET = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "db", "namespace": "shop"}}
@@ -176,6 +176,53 @@ def test_a_moment_with_a_retired_key_needs_more_than_yes(monkeypatch, answer):
 def test_claims_that_were_deleted_at_different_times_are_not_from_one_instant(other, instant):
     steps = [data.Step({}, deleted=deleted, is_kept=True) for deleted in ("deleted-20200101T120000Z-a", other)]
     assert data.instant_of(steps, {}) == instant
+
+
+def test_a_retained_volume_counts_as_deleted_with_the_other_claims():
+    deleted = data.Step({}, deleted="deleted-20200101T120000Z-a", is_kept=True)
+    retained = data.Step({}, volume="static", is_kept=True)
+    assert data.instant_of([deleted, retained], {}) == data.instant_of([retained], {}) == Instant.ONE
+
+
+@pytest.mark.parametrize(("others", "is_cloned"), [([], False), (["claim"], True), (["operator"], True)])
+def test_kept_data_needs_no_clone_without_a_peer_or_an_operator(monkeypatch, others, is_cloned):
+    claim = claim_of("a") | {"spec": {"volumeName": "a"}}
+    volume = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "a"}}
+    volume["metadata"]["annotations"] = {"pv.kubernetes.io/provisioned-by": "local-path"}
+    operator = {"apiVersion": "example.com/v1", "kind": "Database", "metadata": {"name": "db", "uid": "operator"}}
+    items = {"db": claim, "PersistentVolume a": volume}
+    items |= {name: {"claim": claim_of("b"), "operator": operator}[name] for name in others}
+    saved = moments.Saved(Moment(1, "shop", 0), items, (), {}, states={"operator": State(claims=["db"])})
+    monkeypatch.setattr(data, "get_object", lambda *_: {})
+    monkeypatch.setattr(data, "LocalVolume", Mock())
+    monkeypatch.setattr(data._Claim, "_facts", choice.Remains(deleted="deleted-20200101T120000Z-a"))
+    planner = data._Claim(Mock(items=lambda _: []), saved, claim, [], Progress("target", 1, keeps_data=True), ())
+    assert planner.step([planner]).needs_clone == is_cloned
+
+
+def test_a_dead_node_does_not_keep_the_other_instances_from_getting_a_primary(monkeypatch):
+    def found(_, path):
+        name = path.rpartition("/")[2]
+        metadata = {"name": name, "namespace": "shop", "labels": {"cnpg.io/instanceName": name}}
+        status = {"phase": "Bound", "conditions": [{"type": "Ready", "status": str(name != "dead")}]}
+        return {"metadata": metadata, "spec": {"volumeName": name}, "status": status}
+
+    monkeypatch.setattr(postgres, "get_object", found)
+    monkeypatch.setattr(postgres.LocalVolume, "of", lambda volume: Mock(node=volume["metadata"]["name"]))
+    answers = {"alive": {"pgdata/global/pg_control": "00" * 64}}
+    monkeypatch.setattr(postgres.restore, "peek", lambda _, claim, __: answers[claim["metadata"]["name"]])
+    assert postgres.appoint_primary(Mock(), ["shop/dead", "shop/alive"])["targetPrimary"] == "alive"
+
+
+def test_a_resource_gets_its_saved_dependents_back_before_its_pods_are_counted(monkeypatch):
+    owner = {"apiVersion": "example.com/v1", "kind": "Database", "metadata": {"name": "db", "uid": "a"}}
+    changes = Mock(items=[owner], of_stage=lambda stage: [owner] * (stage == work.Stage.WORKLOADS))
+    saved = moments.Saved(Moment(1, "shop", 0), {}, (), {}, states={"a": State(has_pods=True)})
+    for name in ("writer", "namespace_restores", "ServerSideApply"):
+        monkeypatch.setattr(work, name, Mock())
+    monkeypatch.setattr(work, "_READY_S", 0)
+    monkeypatch.setattr(pods, "unready_resources", lambda *_: [] if work.writer.reconnect.called else ["no pod"])
+    work.Work(Mock(items=lambda _: []), Mock(saved=saved, changes=changes, steps=[])).finish()
 
 
 def test_the_list_says_which_moments_are_from_one_instant():

@@ -52,6 +52,7 @@ def test_the_promoted_instance_wins_over_a_former_primary_and_a_replica(monkeypa
 
         monkeypatch.setattr(postgres, "get_object", claim)
         monkeypatch.setattr(postgres, "LocalVolume", Mock())
+        monkeypatch.setattr(postgres, "is_ready", Mock())
         monkeypatch.setattr(postgres.restore, "peek", peek)
         api = Mock()
         status = postgres.appoint_primary(api, ["shop/db-1", "shop/db-3", "shop/db-2"])

@@ -125,6 +125,8 @@ class Changes:
             return
         if live and kind_of(item) == "StatefulSet.apps":
             item = self._keeping_claims(item, live)
+        if kinds.has_webhooks(item):
+            item = writer.able_to_block(item)
         if not live:
             self.created.append(name)
         elif fields := list(writer.fields_of(writer.difference(live, item))):

@@ -110,8 +110,9 @@ def instant_of(steps: Sequence[Step], instants: Mapping[int, Instant]) -> Instan
     kept = [step for step in steps if step.is_kept and not step.is_opted_out]
     if not kept:
         return choice.instant_of(_copies_of(steps), instants)
-    times = [_time_of(step.deleted) if step.deleted else time.time() for step in kept]
-    return Instant.SEVERAL if max(times) - min(times) > _TOGETHER_S else Instant.ONE
+    # Nothing records when a retained volume has lost its claim.
+    times = [_time_of(step.deleted) if step.deleted else time.time() for step in kept if not step.volume]
+    return Instant.SEVERAL if times and max(times) - min(times) > _TOGETHER_S else Instant.ONE
 
 
 def _copies_of(steps: Sequence[Step]) -> list[Copy]:
@@ -150,6 +151,7 @@ class _Claim:
         self._progress = progress
         self._name = claims.name_of(item)
         self._copy = saved.copies.get(self._name)
+        self._may_be_rewound = saved.may_be_rewound
         # The moment has only the volumes that were bound to the namespace. A tenant can write any volume's name.
         self._saved_volume = saved.items.get(f"PersistentVolume {item['spec'].get('volumeName')}", {})
         continued = self._copy.continues if self._copy else series.continued_by(self._saved_volume)
@@ -193,7 +195,8 @@ class _Claim:
         unused = [kept.describe() for kept in facts.candidates if kept != facts.deleted]
         remarks = [*facts.remarks, *(f"not used, and expires: the data of a deleted claim: {text}" for text in unused)]
         step = replace(step, lines=[*step.lines, *deletion, *remarks], is_deleting=is_deleting)
-        return self._with_clone(step) if step.is_kept and saved.is_local and not is_opted_out else step
+        is_at_risk = step.is_kept and self._may_be_rewound and not is_opted_out
+        return self._with_clone(step) if is_at_risk and saved.is_local else step
 
     def _with_clone(self, step: Step) -> Step:
         users = pods.using(self._api, self._item["metadata"]["namespace"], [title(self._item)])

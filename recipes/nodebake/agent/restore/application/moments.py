@@ -88,6 +88,11 @@ class Saved:
         """The PersistentVolumeClaims."""
         return [item for item in self.items.values() if kinds.kind_of(item) == kinds.CLAIM]
 
+    @cached_property
+    def may_be_rewound(self) -> bool:
+        """True if a replica or an operator may discard a claim's data."""
+        return len(self.claims) > 1 or any(self.state_of(item).claims for item in self.items.values())
+
     @property
     def has_workloads(self) -> bool:
         """True if an object may start pods for good. The end of a Pod or a Job is no damage."""

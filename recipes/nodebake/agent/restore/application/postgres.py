@@ -15,8 +15,9 @@ from nodebake.protocol.kubernetes.workloads import custom_owner
 from nodebake.protocol.types import Json
 
 from ...backup import restore
+from ...kube.as_node import is_ready
 from ...kube.client import MERGE, Api, get_object
-from ...kube.resources import VOLUMES
+from ...kube.resources import NODES, VOLUMES
 from ...volumes.directory import LocalVolume
 
 CLUSTER = "Cluster.postgresql.cnpg.io"
@@ -38,11 +39,13 @@ def appoint_primary(api: Api, names: Iterable[str]) -> Json:
     """Label the claims NAMESPACE/CLAIM of one Cluster as their data says. Return the fields for its status."""
     live = [get_object(api, restore.claim_path(name)) for name in names]
     claims = [claim for claim in live if restore.is_bound(claim) and _INSTANCE in claim["metadata"].get("labels", {})]
-    volumes = [get_object(api, f"{VOLUMES}/{claim['spec']['volumeName']}") for claim in claims]
-    if not all(map(LocalVolume.of, volumes)):
-        return {}
     ranks = {}
     for claim in claims:
+        volume = LocalVolume.of(get_object(api, f"{VOLUMES}/{claim['spec']['volumeName']}"))
+        if volume is None:
+            return {}
+        if not is_ready(get_object(api, f"{NODES}/{volume.node}")):  # the operator would fail over too
+            continue
         files = restore.peek(api, claim, [_STANDBY, _CONTROL])
         with suppress(KeyError, ValueError, struct.error):  # the claim has only the log, or a tablespace
             time, timeline = _CONTROL_FIELDS.unpack_from(bytes.fromhex(files[_CONTROL]))
@@ -56,6 +59,6 @@ def appoint_primary(api: Api, names: Iterable[str]) -> Json:
         path = restore.claim_path("{namespace}/{name}".format(**claim["metadata"]))
         api.call("PATCH", path, {"metadata": {"labels": dict.fromkeys(_ROLES, role)}}, kind=MERGE)
     timeline, was_primary, _ = ranks[primary]
-    doubt = "" if was_primary else ". It was a replica, because no claim has the data of the last primary"
+    doubt = "" if was_primary else ". It was a replica, because no Ready node has the data of the last primary"
     print(f"The primary of PostgreSQL is {primary}{doubt}")
     return {"currentPrimary": primary, "targetPrimary": primary, "timelineID": timeline}

@@ -109,6 +109,7 @@ class Work:
     def finish(self) -> None:
         """Wait for the workloads, and write the objects that need them, such as the resources that a webhook checks."""
         items = self._plan.changes.items
+        extensions = self._plan.changes.of_stage(Stage.EXTENSIONS)
         omitted = {step.item["metadata"]["name"] for step in self._plan.steps if step.is_omitted}
         states = [(item, self._plan.saved.state_of(item)) for item in items]
         resources = [(item, sorted(set(state.claims) - omitted)) for item, state in states if state.has_pods]
@@ -117,6 +118,8 @@ class Work:
         def unready() -> list[str]:
             self._try_pending()  # an operator may need its resources to start a pod that another workload waits for
             client = ServerSideApply(self._api)
+            if resources:  # a saved object may be the link between a resource and its pods
+                writer.reconnect(client, self._plan.changes.of_stage(Stage.WORKLOADS))
             lines = pods.unready(client, items) + pods.unready_resources(client, self._namespace, resources)
             claims = [title(step.item) for step in self._plan.steps if step.name not in self._progress.without]
             return lines or pods.unready_with_data(self._api, self._namespace, claims)
@@ -124,14 +127,12 @@ class Work:
         problems = wait(unready, _READY_S)
         try:
             if not problems:  # a webhook without its pods could block other applications
-                self._write(
-                    list(map(self._in_force, self._plan.changes.of_stage(Stage.EXTENSIONS))), set(map(title, items))
-                )
+                self._write(list(map(self._in_force, extensions)), set(map(title, items)))
         finally:
             writer.reconnect(ServerSideApply(self._api), [*items, *(step.item for step in self._plan.steps)])
         if problems:
             remedy = f"The data is back. Remove the cause, and then run again: {self._command}"
-            if not self._pending and not self._plan.changes.of_stage(Stage.EXTENSIONS):
+            if not self._pending and not extensions:
                 namespace_restores.write(self._api, self._namespace, None)  # a repetition would undo the repair
                 remedy = f"All objects and the data are back. See: kubectl -n {self._namespace} get pods"
             raise AgentError("not all workloads are ready", "\n  ".join([remedy, *problems]))

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from http import HTTPStatus
 
+from nodebake.protocol.backups.claims import annotations_of
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 from nodebake.protocol.updates.approvals import BINDINGS
@@ -22,6 +23,7 @@ from ...kube.client import MERGE, METADATA, Api, ApiError, get_object, try_call
 from .kinds import CLAIM, RUNS_ONCE, kind_of
 
 _MANAGER = "nodebake-restore"
+_RELAXED = "nodebake.local/relaxed-webhooks"  # annotation: the webhooks that still have to get the policy Fail back
 # The kinds that are deleted and created again if an immutable field differs -> what happens to their dependents.
 # A StatefulSet may own claims.
 _RECREATED = {
@@ -91,9 +93,14 @@ def put_status(client: ServerSideApply, saved: Json, status: Json) -> None:
 
 def unable_to_block(client: ServerSideApply, saved: Json) -> Json:
     """Return a configuration whose webhooks let requests pass while they are down, unless they block already."""
-    blocking = {hook["name"] for hook in find(client, saved).get("webhooks", ()) if hook["failurePolicy"] == "Fail"}
-    hooks = [hook if hook["name"] in blocking else hook | {"failurePolicy": "Ignore"} for hook in saved["webhooks"]]
-    return {**saved, "webhooks": hooks}
+    names = sorted(_blocking(saved) - _blocking(find(client, saved)))
+    return _with_policy(saved, names, "Ignore", {**annotations_of(saved), _RELAXED: " ".join(names)})
+
+
+def able_to_block(saved: Json) -> Json:
+    """Undo unable_to_block(). A backup may have saved the configuration before a restore had finished."""
+    annotations = dict(annotations_of(saved))
+    return _with_policy(saved, annotations.pop(_RELAXED, "").split(), "Fail", annotations)
 
 
 def with_present_authorities(client: ServerSideApply, saved: Json) -> Json:
@@ -120,6 +127,15 @@ def reconnect(client: ServerSideApply, items: Iterable[Json]) -> None:
             client.api.call("PATCH", client.path(item), patch, kind=MERGE, accept=METADATA)
     stored = {title(item): metadata for item, metadata in pairs}
     object_record.modify(client.api, lambda record: _with_stored(record, stored))
+
+
+def _blocking(configuration: Json) -> set[str]:
+    return {hook["name"] for hook in configuration.get("webhooks", ()) if hook["failurePolicy"] == "Fail"}
+
+
+def _with_policy(item: Json, names: list[str], policy: str, annotations: Json) -> Json:
+    hooks = [hook | {"failurePolicy": policy} if hook["name"] in names else hook for hook in item["webhooks"]]
+    return {**item, "metadata": item["metadata"] | {"annotations": annotations}, "webhooks": hooks} if names else item
 
 
 def _with_stored(record: ObjectRecord, stored: Mapping[str, Json]) -> ObjectRecord:
