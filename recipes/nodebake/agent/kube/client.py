@@ -11,6 +11,7 @@ import json
 import logging
 import socket
 import ssl
+import time
 from collections.abc import Callable, Container, Iterator, Mapping
 from contextvars import ContextVar
 from http import HTTPStatus
@@ -35,6 +36,8 @@ _WATCH_S = 80  # seconds after which the API server ends a watch
 # Seconds without data after which a watch counts as broken, even if TCP has not noticed. A working watch has ended by
 # then. Bookmarks cannot show that: the API server need not send any, and sends none for Events.
 _WATCH_SILENCE_S = 100.0
+# The API server fills its cache of a custom resource at the first request, and meanwhile refuses lists with selectors.
+_RETRY_DELAYS_S = (0.2, 1.0, 2.0)
 _MAX_BODY = 16 << 20  # bytes; the API server stores no single object of this size
 
 # Every Api in a thread calls this function before each request. The function raises to prevent the request.
@@ -265,7 +268,10 @@ class Api:
             self._connection = None
 
     def _request(self, method: str, uri: str, data: bytes | None, headers: dict[str, str]) -> bytes:
-        """Return the body of a successful response. Retry once for a stale connection, and once for a certificate."""
+        """Return the body of a successful response.
+
+        Retry once for a stale connection, once for a certificate, and a few times for a read that comes too early.
+        """
         self._load_certificate()
         is_reused = self._connection is not None and self._connection.sock is not None
         try:
@@ -278,6 +284,10 @@ class Api:
             self._identity.mark_rejected(self._certificate_version)
             self._load_certificate()
             response = self._exchange(method, uri, data, headers)
+        for delay_s in _RETRY_DELAYS_S:
+            if method == "GET" and response.status == HTTPStatus.TOO_MANY_REQUESTS:
+                time.sleep(delay_s)
+                response = self._exchange(method, uri, data, headers)
         return response.checked()
 
     def _load_certificate(self) -> None:
