@@ -16,6 +16,7 @@ from tests.support import upstream
 
 NAMESPACE = "plant"
 INSTANCES = 3
+_POLL_S = 2  # frequent calls of kubectl would slow the machines down
 # A write is its time in seconds since 1970, which stays unique after a restore. All machines have the host's clock.
 _CREATE = "CREATE TABLE writes (time numeric PRIMARY KEY)"
 _WRITE = r"INSERT INTO writes VALUES (extract(epoch FROM clock_timestamp())) RETURNING time \watch 0.1"
@@ -60,7 +61,7 @@ def wait_healthy(lab: Lab, version: Version) -> None:
     """Wait until this version of the operator has created all instances, and both replicas follow the primary."""
 
     def is_healthy() -> bool:
-        time.sleep(2)  # frequent calls of kubectl would slow the machines down
+        time.sleep(_POLL_S)
         if _status(lab).get("phase") != "Cluster in healthy state":
             return False
         pods = [pod for pod in instances(lab).values() if "deletionTimestamp" not in pod["metadata"]]
@@ -70,6 +71,24 @@ def wait_healthy(lab: Lab, version: Version) -> None:
         return sql(lab, primary(lab), "SELECT state FROM pg_stat_replication") == ["streaming"] * (INSTANCES - 1)
 
     lab.wait(is_healthy, 2 * BOOT, f"the database is healthy under the operator {version.operator}")
+
+
+def is_managed_by(lab: Lab, version: Version) -> bool:
+    """Return whether this version of the operator was the last to update the database's ServiceAccount."""
+    time.sleep(_POLL_S)
+    annotations = checks.get(lab, "-n", NAMESPACE, "serviceaccount", "db")["metadata"]["annotations"]
+    return annotations["cnpg.io/operatorVersion"] == version.operator
+
+
+def return_the_token(lab: Lab) -> None:
+    """Undo a change of the new operator that the old one neither undoes nor tolerates.
+
+    Version 1.31 sets `automountServiceAccountToken: false` in the ServiceAccount, and the pods of 1.30 then crash.
+    """
+    lab.kubectl("-n", NAMESPACE, "patch", "serviceaccount", "db", '--patch={"automountServiceAccountToken": null}')
+    for name, pod in instances(lab).items():
+        if not any(volume["name"].startswith("kube-api-access") for volume in pod["spec"]["volumes"]):
+            lab.kubectl("-n", NAMESPACE, "delete", "pod", name, "--now", timeout=BOOT)
 
 
 def sql(lab: Lab, pod: str, *statements: str) -> list[str]:

@@ -13,7 +13,7 @@ spec:
   affinity: {podAntiAffinityType: required}
   postgresql:
     synchronous: {method: any, number: 1}
-  smartShutdownTimeout: 1 # by default, each restart waits three minutes for the writer to disconnect
+  smartShutdownTimeout: 1 # by default, version 1.30 waits three minutes for the writer to disconnect
 ---
 # Kubernetes chooses the node port. The writer reads it only once.
 apiVersion: v1

@@ -29,6 +29,7 @@ pytestmark = pytest.mark.needs("mkfs.xfs")
 CLUSTER = "trio"
 BACKUPS = 20
 TARGET = "/mnt/backups"
+ROLL_BACK = "echo restore | kubectl nodebake update rollback --yes"  # the operator's ClusterRole changes back
 MOUNT = "[Mount]\nWhere={}\nWhat={}\nOptions={}\n[Install]\nWantedBy=local-fs.target\n"
 MOUNTS = {
     TARGET: ("/run/lab/backup-disk", "bind"),  # all control planes of a lab share this directory
@@ -170,13 +171,18 @@ def find_clone(lab: Lab, node: str, claim: str) -> Path:
 
 
 def roll_back(site: Site) -> None:
-    site.run("update rollback --yes")
+    """The rollback waits for the database, which needs an administrator's help with this version of the operator."""
+    command = ThreadPoolExecutor(1).submit(on_workstation, site.lab, ROLL_BACK)
+    site.lab.wait(lambda: command.done() or plant.is_managed_by(site.lab, plant.OLD), WHOLE, "the old operator runs")
+    assert not command.done(), command.result()
+    plant.return_the_token(site.lab)
+    command.result()
     site.version = plant.OLD
     site.check()
 
 
 def roll_back_with_data(site: Site) -> None:
-    site.run("update rollback --with-data --yes")
+    on_workstation(site.lab, f"{ROLL_BACK} --with-data")
     site.check(is_from_copy=True)
 
 
