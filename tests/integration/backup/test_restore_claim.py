@@ -498,6 +498,7 @@ def test_the_node_reports_a_lost_volume_until_it_is_restored(site: Site) -> None
     subprocess.run(["rm", "-r", site.directory("lost")], check=True)
     eventually(lambda: "the data of the claim shop/lost is gone" in problems(), "the node reports the claim", 20)
 
+    assert f"kubectl nodebake restore machine {NODE}" in problems()
     assert "of another claim" in settle(site, replace(copy, uid="deleted")).text
     assert not site.directory("lost").exists()
     assert settle(site, copy).fate == Fate.RESTORED

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
 
-from nodebake.agent.backup import namespace_restores
+from nodebake.agent.backup import machine_restores, namespace_restores
 from nodebake.agent.backup_store import bound_claims, index, objects, series
 from nodebake.agent.backup_store.target_status import TargetStatus
 from nodebake.agent.content import index as content_index
@@ -213,6 +213,7 @@ def _volumes(system: System, api: Api) -> dict[str, Any]:
         "target index": index._INDEX.parse(system.read("target index")),
         "states of objects": objects._STATES.parse(system.read("states of objects")),
         "namespace restores": namespace_restores.read(api),
+        "machine restores": machine_restores.read(api),
         "held by a rollback": held_claims.held(Mock(items=lambda _: [volume])),
         "held data": swap.whole_label(directory, BOUND_AT),
         "series": series.continued_by(volume),

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
 
-from nodebake.agent.backup import hold_owner, namespace_restores
+from nodebake.agent.backup import hold_owner, machine_restores, namespace_restores
 from nodebake.agent.backup_store import bound_claims, index, objects, proofs, sealed, series, target_status
 from nodebake.agent.backup_store.target_status import TargetStatus
 from nodebake.agent.content import index as content_index
@@ -215,6 +215,9 @@ class Writer:
         progress = self._new(namespace_restores.Progress)
         namespace_restores.write(self._api, "a", progress)
         self.written["namespace restores"] = {"a": progress}
+        machine = self._new(machine_restores.Progress, boot_id="b")
+        machine_restores.write(self._api, "a", machine)
+        self.written["machine restores"] = {"a": machine}
         series.record(self._api, CLAIM | {"spec": {"volumeName": Path(VOLUME).name}}, self._new(str, "series"))
 
     def _hold(self) -> None:

@@ -1,10 +1,10 @@
-"""Choose the data that a restore brings back, and apply the guards. All four kinds of restores do that here.
+"""Choose the data that a restore brings back, and apply the guards. All five kinds of restores do that here.
 
-A restore gets its data from for_claim(), for_namespace(), for_site() or for_rollback(). These refuse to guess if newer
-data may exist. Then check() looks for what would make the restore fail, and require_trust() asks about retired keys.
-require_one_instant() asks before claims get data from different times. Pods stop only afterwards. No guard stops a
-rollback itself, because it comes here only for the data. It replaces the running update, so for_rollback() checks only
-the room.
+A restore gets its data from for_claim(), for_namespace(), for_machine(), for_site() or for_rollback(). These refuse to
+guess if newer data may exist. Then check() looks for what would make the restore fail, and require_trust() asks about
+retired keys. require_one_instant() asks before claims get data from different times. Pods stop only afterwards. No
+guard stops a rollback itself, because it comes here only for the data. It replaces the running update, so
+for_rollback() checks only the room.
 
 All names of claims are NAMESPACE/CLAIM. The functions raise Refusal, other AgentErrors, or OSError.
 """
@@ -13,13 +13,14 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import NamedTuple
 
 from nodebake.protocol import paths
+from nodebake.protocol.backups.claims import Method
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.kubernetes.workloads import custom_owner
 from nodebake.protocol.updates.rollout import WORKING_STATES
@@ -105,6 +106,22 @@ class Remains:
     candidates: list[Kept] = field(default_factory=list)
     remarks: list[str] = field(default_factory=list)
     is_certain: bool = True
+
+
+class LostClaim(NamedTuple):
+    """A claim whose machine is dead, or has lost its data.
+
+    Attributes:
+        claim: The claim.
+        state: Its volume, or None if the machine is dead.
+        member: Describes another member of the claim's owner that still has its data, or is "".
+        rebuild: The command that deletes the claim and its pods, so that the owner creates a new member.
+    """
+
+    claim: Claim
+    state: VolumeState | None
+    member: str
+    rebuild: str
 
 
 class BeforeUpdate(NamedTuple):
@@ -243,13 +260,7 @@ def require_newest_moment(contents: Contents, status: TargetStatus, time: float,
 def for_site(api: Api, found: Catalog, claim: Claim, state: VolumeState, *, is_trusted: bool) -> Copy:
     """Return the copy for a claim of `restore site` whose data is gone. `is_trusted` is the result of are_trusted()."""
     command = f"sudo nodebake restore {claim.name}"
-    if state.is_inherited:
-        remedy = f"To use that data, run: {command} --copy {EXISTING}. To set it aside and use a copy, run: {command}"
-        raise Refusal("its disk has the data of another claim, which may be newer", remedy)
-    entries = set_aside_data.on_node(api, state.volume.node, claim.name)
-    if deleted := [entry.name for entry in entries if entry.is_deleted and entry.uid == claim.uid]:
-        problem = f"the claim was deleted after etcd's backup, and {state.volume.node} still has its last data"
-        raise Refusal(problem, f"To use that data, run: {command} --copy {max(deleted)}")
+    _require_gone(api, claim, state, command)
     status = TargetStatus.read(api)
     copy = last_good(found.copies, claim.name)
     if copy is None:
@@ -265,6 +276,42 @@ def for_site(api: Api, found: Catalog, claim: Claim, state: VolumeState, *, is_t
     if copy.repository.is_retired and not is_trusted:
         raise Refusal("only a retired key opens its copy", remedy)
     return copy
+
+
+def for_machine(
+    api: Api, found: Catalog, lost: LostClaim, copy_ids: Collection[str], *, allows_empty: bool
+) -> Copy | None:
+    """Return the copy for a claim of `restore machine`, or None for an empty volume. `copy_ids` are from --copy."""
+    claim = lost.claim
+    if named := last_good([copy for copy in found.copies if copy.id in copy_ids], claim.name):
+        return named
+    if lost.state:
+        _require_gone(api, claim, lost.state, f"kubectl nodebake restore {claim.name}")
+    status = TargetStatus.read(api)
+    copy = last_good(found.copies, claim.name)
+    ways = [f"To restore the copy {copy.describe()}, add: --copy {copy.id}"] if copy else []
+    if lost.member:
+        problem = f"{lost.member} has newer data, and an old copy can harm a replicated database"
+        ways.insert(0, f"If the members replicate their data, have a new one built: {lost.rebuild}")
+    elif copy and series.belongs_to(copy, claim.volume) and claim.coverage.method != Method.OPTED_OUT:
+        if refusal := objection(found, copy, status):
+            raise refusal
+        return copy
+    else:
+        problem = (
+            "its newest copy is of another claim, or it has opted out since" if copy else "it has no readable copy"
+        )
+        if disk := _other_disk(status, found.target, copy.time.timestamp() if copy else 0):
+            problem += f". A copy may be on {disk}"
+        if custom_owner(claim.manifest):  # an operator would not fill an empty volume
+            ways.append(f"To let its operator begin again without the data: {lost.rebuild}")
+        elif allows_empty:
+            return None
+        else:
+            ways.append("To give all such claims empty volumes, add: --empty")
+    raise Refusal(
+        problem, "\n  ".join(["You can wait for the machine's repair." if not lost.state else "Choose:", *ways])
+    )
 
 
 def for_rollback(
@@ -362,6 +409,17 @@ def ask_about_retired_key(subject: str) -> bool:
     print(f"Only a retired backup key opens {printable(subject, 2000)}.")
     print("A thief with an earlier ISO and with write access to the backup target could have forged that data.")
     return confirm("Restore it nevertheless?")
+
+
+def _require_gone(api: Api, claim: Claim, state: VolumeState, command: str) -> None:
+    """Refuse a copy if the node of a lost volume may have newer data. `command` restores only this claim."""
+    if state.is_inherited:
+        remedy = f"To use that data, run: {command} --copy {EXISTING}. To set it aside and use a copy, run: {command}"
+        raise Refusal("its disk has the data of another claim, which may be newer", remedy)
+    entries = set_aside_data.on_node(api, state.volume.node, claim.name)
+    if deleted := [entry.name for entry in entries if entry.is_deleted and entry.uid == claim.uid]:
+        problem = f"the claim was deleted after etcd's backup, and {state.volume.node} still has its last data"
+        raise Refusal(problem, f"To use that data, run: {command} --copy {max(deleted)}")
 
 
 def _other_disk(status: TargetStatus, attached: str, time: float) -> str:

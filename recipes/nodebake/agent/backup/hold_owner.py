@@ -24,6 +24,7 @@ class Owner(StrEnum):
 
     CLAIM = "claim"
     NAMESPACE = "namespace"
+    MACHINE = "machine"
     SITE = "site"
     ROLLBACK = "rollback"
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nodebake.protocol import paths
+from nodebake.protocol.backups import claims
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
@@ -121,14 +122,14 @@ def replace(api: Api, claim: Json, source: Source) -> list[str]:
     lines = []
     if result.left_out:
         lines.append(f"These special files or attributes were left out: {printable(result.left_out, 1200)}")
-    return lines + _whereabouts("The replaced data", claim, volume, result.replaced)
+    return lines + whereabouts("The replaced data", claims.name_of(claim), volume, result.replaced)
 
 
 def clone(api: Api, claim: Json) -> list[str]:
     """Set a clone of a held claim's data aside, and return a report."""
     volume = _volume_of(api, claim)
     result = node_client.call(api, volume.node, CloneHeld(volume))
-    return _whereabouts("A clone of the newest data", claim, volume, result.replaced)
+    return whereabouts("A clone of the newest data", claims.name_of(claim), volume, result.replaced)
 
 
 def peek(api: Api, claim: Json, files: list[str]) -> dict[str, str]:
@@ -190,8 +191,8 @@ def bind(api: Api, claim: Json, preferred_node: str) -> Json:
     raise AgentError("the claim has got no volume", f"See `kubectl -n {metadata['namespace']} events`, and read {PAGE}")
 
 
-def _whereabouts(subject: str, claim: Json, volume: LocalVolume, places: list[str]) -> list[str]:
-    name = "{namespace}/{name}".format(**claim["metadata"])
+def whereabouts(subject: str, name: str, volume: LocalVolume, places: list[str]) -> list[str]:
+    """Return the lines that name the data which a node has set aside for the claim NAMESPACE/CLAIM."""
     lines = []
     for path in places:
         place = printable(path, 1000)

@@ -24,9 +24,14 @@ def continued_by(volume: Json) -> str:
     return series if uid == volume.get("spec", {}).get("claimRef", {}).get("uid") else ""
 
 
+def annotation(claim: Json, series: str) -> dict[str, str]:
+    """Return the annotation of a PersistentVolume whose claim continues a series."""
+    return {_CONTINUES: f"{claim['metadata']['uid']}/{series}"}
+
+
 def record(api: Api, claim: Json, series: str) -> None:
     """Record that a bound claim continues a series."""
-    patch = {"metadata": {"annotations": {_CONTINUES: f"{claim['metadata']['uid']}/{series}"}}}
+    patch = {"metadata": {"annotations": annotation(claim, series)}}
     api.call("PATCH", f"{VOLUMES}/{claim['spec']['volumeName']}", patch, kind=MERGE)
 
 

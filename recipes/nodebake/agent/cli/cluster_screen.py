@@ -38,7 +38,7 @@ def text(rows: Sequence[MachineRow], overview: Overview, *, colour: bool = False
     headline = table([[_headline(overview)]])
     if colour:
         headline = terminal.verdict(headline, is_good=not overview.problems)
-    if names := [row.name for row in rows if row.needs_attention]:
+    if names := [row.name for row in rows if row.needs_attention and not row.is_down]:
         headline += f"\n{table([[f'Run sudo nodebake status on: {abbreviate(names)}']])}"
     return "\n\n".join(filter(None, [*paragraphs, headline]))
 

@@ -67,6 +67,11 @@ class MachineRow:
         return not is_healthy or self.position == Position.BEHIND
 
     @property
+    def is_down(self) -> bool:
+        """True if neither the agent nor the kubelet works, so that a command on the machine is of no use."""
+        return self.health == ReportedHealth.NO_REPORT and "NotReady" in self.node
+
+    @property
     def fault(self) -> str:
         """Return why the machine is not healthy, or "". A silent machine explains the state of its Node."""
         if self.health == ReportedHealth.NO_REPORT:

@@ -8,7 +8,7 @@ from pathlib import Path
 from nodebake.protocol.errors import UsageError
 
 from ..host.system import System
-from . import restore_namespace
+from . import restore_machine, restore_namespace
 from .requirements import local_content_service
 from .update import exit_on_signals
 
@@ -28,8 +28,8 @@ def restore(
     yes: bool,
     cancel: bool,
 ) -> None:
-    """Restore the site, a namespace or a claim. The parser's help describes the options."""
-    if cancel and (subject == "site" or other_name or output):
+    """Restore the site, a machine, a namespace or a claim. The parser's help describes the options."""
+    if cancel and (subject in ("site", "machine") or other_name or output):
         raise UsageError(
             "--cancel is only for a claim or a namespace", "Run: kubectl nodebake restore NAMESPACE/CLAIM --cancel"
         )
@@ -39,6 +39,13 @@ def restore(
             raise UsageError("`nodebake restore namespace` has no --target, --empty, --as or --output", remedy)
         exit_on_signals()
         restore_namespace.restore(name, copy_id, absent, keep_data=keep_data, cancel=cancel, dry_run=dry_run, yes=yes)
+        return
+    if subject == "machine":
+        if target or keep_data or other_name or output:
+            remedy = "Remove the option"
+            raise UsageError("`nodebake restore machine` has no --target, --keep-data, --as or --output", remedy)
+        exit_on_signals()
+        restore_machine.restore(name, copy_id, absent, empty=empty, dry_run=dry_run, yes=yes)
         return
     if name or keep_data:
         raise UsageError("a second name and --keep-data are only for a namespace", "Write: restore namespace NAME")

@@ -8,7 +8,7 @@ from ..host.system import System
 from ..volumes import calls
 from ..volumes.calls import Call
 from ..volumes.messages import REQUEST, Request
-from . import clone_finder, holds, replacement, set_aside_sender, target_to_volume, volume_to_target
+from . import clone_finder, holds, relocation, replacement, set_aside_sender, target_to_volume, volume_to_target
 from .caller import Caller
 from .dispatcher import Dispatcher
 
@@ -40,6 +40,12 @@ def carry_out(call: Call[object], caller: Caller) -> object:
             return replacement.replace_data(system, volume, "", None, earlier=earlier, origin=origin, label=label)
         case calls.CloneHeld(volume):
             return replacement.set_clone_aside(system, volume)
+        case calls.Vacate(volume):
+            return relocation.vacate(system, volume)
+        case calls.Measure(volume):
+            return relocation.measure(system, volume)
+        case calls.Digest(volume):
+            return relocation.digest(system, caller, volume)
         case calls.Peek(volume, paths):
             return holds.peek(system, volume, paths)
         case calls.Fill():

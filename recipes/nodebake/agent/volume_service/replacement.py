@@ -62,7 +62,7 @@ def replace_data(
                 set_aside.hand_over(system, Entry(origin, earlier), volume.path)
             hold_directory(directory, volume.bound_at)
             try:
-                _wait_until_unmounted(system, directory, volume.name)  # from here on, no pod can change anything
+                wait_until_unmounted(system, directory, volume.name)  # from here on, no pod can change anything
                 replaced = _replace(directory, volume.bound_at, subdirectory, earlier, label, create)
             except BaseException:
                 if not was_lost and swap.whole_label(directory, volume.bound_at) == "":
@@ -80,7 +80,7 @@ def set_clone_aside(system: System, volume: LocalVolume) -> calls.Replaced:
         raise AgentError(f"the volume is a mount point, and has no directory {RESERVED} for the clone")
     set_aside.remember(system, volume.path)
     with directory.locked(patience_s=LOCK_S), ExitStack() as stack:
-        _wait_until_unmounted(system, directory, volume.name)
+        wait_until_unmounted(system, directory, volume.name)
         clone = Clone(
             directory.content, directory.excluded, stack.enter_context(clone_space.reserved(directory)), stack
         )
@@ -136,7 +136,7 @@ def _replace(
     return replaced + finish_swap(directory, bound_at, label)
 
 
-def _wait_until_unmounted(system: System, directory: Directory, name: str) -> None:
+def wait_until_unmounted(system: System, directory: Directory, name: str) -> None:
     """Wait for the volume's pods, and for those that write to its directory through a hostPath or another volume."""
     deadline = time.monotonic() + _UNMOUNT_S
     while (writers := containers.writing_to(system, [directory.content])) or pods_with(name):

@@ -12,7 +12,7 @@ from ..volumes import calls, set_aside, tar_stream, tunnel
 from ..volumes.program import Program
 from ..volumes.set_aside import Entry
 from ..volumes.set_aside_list import Listing
-from . import set_aside_expiry
+from . import relocation, set_aside_expiry
 from .caller import Caller
 
 
@@ -22,13 +22,14 @@ def list_entries(system: System, claim: str) -> Listing:
 
 
 def send(system: System, caller: Caller, request: calls.SendSetAside) -> None:
-    """Send set-aside data as a tar archive."""
+    """Send set-aside data, or the data of a held volume, as a tar archive."""
     entry = Entry(request.path, request.name)
-    if not entry.claim or entry not in set_aside.scan(system):
+    is_held = request.name == calls.HELD
+    if not entry.claim or not (is_held or entry in set_aside.scan(system)):
         raise AgentError(f"{printable(request.name)} no longer exists")
     with (
         caller.interruptible(),
-        set_aside.taken(system, entry) as data,
+        relocation.held_data(system, entry.volume) if is_held else set_aside.taken(system, entry) as data,
         tunnel.connect(system, request.tunnel) as connection,
         closing(Program(tar_stream.pack_command(data))) as tar,
     ):

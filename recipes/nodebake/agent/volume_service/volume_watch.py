@@ -152,7 +152,10 @@ class Watcher:
                     f" To give up: kubectl nodebake restore {claim} --cancel\n"
                 )
             if directory.is_lost(volume.bound_at):
-                return f"the data of the claim {claim} is gone. {workloads.lost_data_remedy(claim, rebuild)}\n"
+                return (
+                    f"the data of the claim {claim} is gone. For all such claims, run `kubectl nodebake restore machine"
+                    f" {self._node}`. {workloads.lost_data_remedy(claim, rebuild)}\n"
+                )
         except OSError as error:  # the volumes on other disks must still be released
             log.warning("cannot check the volume %s: %s", volume.path, error)
         return ""

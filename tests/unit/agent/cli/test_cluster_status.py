@@ -66,7 +66,7 @@ def test_each_machine_has_a_row(cluster: Mock, capsys: pytest.CaptureFixture[str
         "  machine  etcd-1: etcd is not running",
         "",
         "2 problems: machine (2).",
-        "Run sudo nodebake status on: old, etcd-1, worker-10",
+        "Run sudo nodebake status on: etcd-1, worker-10",
     ]
 
 

@@ -16,7 +16,7 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.kubernetes import workloads
 from nodebake.protocol.types import Json
 
-from ...backup import downtime, namespace_restores, object_collector
+from ...backup import downtime, machine_restores, namespace_restores, object_collector
 from ...backup_store import bound_claims
 from ...backup_store.target_status import TargetStatus
 from ...controller import inventory_configmap
@@ -62,6 +62,8 @@ class _Reader:
             self._check_releases()
         with self._checking(Kind.WORKLOAD, "read the workloads"):
             self._check_workloads()
+        with self._checking(Kind.RESTORE, "look for the claims of dead machines"):
+            self._check_machines()
         with self._checking(Kind.WORKLOAD, "look for deleted objects"):
             self._check_deletions()
         with self._checking(Kind.BACKUP, "read the state of the backups"):
@@ -114,6 +116,12 @@ class _Reader:
         self._running = running.read(self._api, self._now.timestamp())
         self._problems += self._running.problems
         self._names |= self._running.namespaces
+
+    def _check_machines(self) -> None:
+        pods = [pod for pods in self._running.pods_with_claims.values() for pod in pods] if self._running else []
+        self._problems += [
+            Problem(Kind.MACHINE, [name], text) for name, text in machine_restores.advice(self._api, pods)
+        ]
 
     def _check_deletions(self) -> None:
         if self._running is None:

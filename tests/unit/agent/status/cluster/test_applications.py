@@ -29,7 +29,9 @@ def read(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
     def read(record: InventoryRecord, **entries: AppliedObject) -> Overview:
         monkeypatch.setattr(inventory_configmap, "get", lambda api: record)
         monkeypatch.setattr(object_record, "get", lambda api: ObjectRecord(entries))
-        return applications.read(System(tmp_path), Mock(items=lambda *_, **__: []), datetime.now(UTC))
+        return applications.read(
+            System(tmp_path), Mock(items=lambda *_, **__: [], call=lambda *_, **__: {}), datetime.now(UTC)
+        )
 
     monkeypatch.setattr(state, "states", lambda api: [])
     monkeypatch.setattr(namespace_restores, "read", lambda api: {})
