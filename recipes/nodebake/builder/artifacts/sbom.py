@@ -110,7 +110,7 @@ def purl(
         url += f"@{quote(release, safe=':')}"
     pairs = sorted((key, value) for key, value in (qualifiers or {}).items() if value)
     if pairs:
-        url += "?" + "&".join(f"{key}={quote(value, safe=':/')}" for key, value in pairs)
+        url += "?" + "&".join(f"{key}={quote(value, safe=':')}" for key, value in pairs)
     if subpath:
         url += f"#{quote(subpath)}"
     return url
