@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from nodebake.builder.addons.storage.objects import STORAGE_CLASS, ends_retention
-from nodebake.builder.checks.objects import named_images
+from nodebake.builder.checks.objects import controllers, named_images
+from nodebake.builder.checks.objects.controllers import account_of, accounts_that_may
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render import kinds, operator_objects
@@ -22,10 +23,6 @@ _SHOWN: Final = 5  # warnings for one kind of problem
 _ENFORCE: Final = "pod-security.kubernetes.io/enforce"
 _MULTUS: Final = "/thin_entrypoint"
 _CNI_CONFIGURATION: Final = "/etc/cni/net.d"
-# resource -> API group. Jobs are left out: their creators, such as Argo Rollouts, run the images of their users.
-_STARTS_PODS: Final = {"daemonsets": "apps", "deployments": "apps", "pods": "", "statefulsets": "apps"}
-# Some resources that Kubernetes' own roles admin and edit may write
-_EDITABLE: Final = ("configmaps", "persistentvolumeclaims", "secrets", "services")
 # The images of programs that may create everything, but start only their users' pods. Rights cannot show that.
 _DEPLOYERS: Final = re.compile(r"(^|/)(argocd|fluxcd/[\w-]+|headlamp|velero)[:@]")
 # type of volume -> the program that the kubelet runs to mount it, and its Debian package
@@ -77,7 +74,7 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest], violation: Callab
     contents = [manifest.content for manifest in manifests]
     classes = _storage_classes(cluster, contents)
     enforcers = accounts_that_may(contents, "networkpolicies", "watch")
-    has_enforcer = any(_account(item) in enforcers for item in _of_kind(contents, "DaemonSet"))
+    has_enforcer = any(account_of(item) in enforcers for item in _of_kind(contents, "DaemonSet"))
     enforces_policies = cluster.network_policy or cluster.pod_network != "flannel" or has_enforcer
     has_load_balancer = cluster.service_addresses or accounts_that_may(contents, "services/status", "update", "patch")
     has_ingress = cluster.ingress or accounts_that_may(contents, "ingresses/status", "update", "patch")
@@ -171,17 +168,10 @@ def _unknown_images(
     cluster: Cluster, manifests: Sequence[Manifest], with_custom: Sequence[Manifest]
 ) -> Iterator[Problem]:
     """Yield each controller that may start pods whose images are compiled into it, as _problems() does."""
-    contents = [manifest.content for manifest in manifests]
-    pod_creators = {
-        account
-        for resource, group in _STARTS_PODS.items()
-        for account in accounts_that_may(contents, resource, "create", group=group)
-    }
-    for manifest in manifests:
+    for manifest in controllers.that_may_create(manifests, controllers.PODS):
         item = manifest.content
-        is_controller = item["kind"] in ("DaemonSet", "Deployment", "StatefulSet") and _account(item) in pod_creators
         is_deployer = any(map(_DEPLOYERS.search, kinds.texts_at(_pod(item), "containers", "image")))
-        if is_controller and not is_deployer and _names_only_own_images(manifest, with_custom, cluster):
+        if not is_deployer and _names_only_own_images(manifest, with_custom, cluster):
             yield (
                 manifest,
                 Kind.UNKNOWN_IMAGES,
@@ -237,10 +227,6 @@ def _pod(item: Mapping[str, Any]) -> Mapping[str, Any]:
     return kinds.pod_template(item).get("spec") or {}
 
 
-def _account(workload: Mapping[str, Any]) -> tuple[str, str]:
-    return kinds.namespace(workload), _pod(workload).get("serviceAccountName") or "default"
-
-
 def _host_paths(pod: Mapping[str, Any]) -> set[str]:
     return {path.rstrip("/") or "/" for path in kinds.values_at(pod, ("volumes", "hostPath", "path"))}
 
@@ -269,30 +255,3 @@ def _storage_classes(cluster: Cluster, contents: Sequence[Mapping[str, Any]]) ->
             names.add("")
     volumes = _of_kind(contents, "PersistentVolume")
     return names | {(volume.get("spec") or {}).get("storageClassName") or "" for volume in volumes}
-
-
-def accounts_that_may(
-    contents: Sequence[Mapping[str, Any]], resource: str, *verbs: str, group: str | None = None
-) -> set[tuple[str, str]]:
-    """Return namespace and name of the service accounts that have one of the verbs on a resource.
-
-    Args:
-        contents: Objects of Kubernetes' own API groups, which may be invalid.
-        resource: The plural name, as the rules of roles have it.
-        *verbs: Verbs of the API, such as create.
-        group: The resource's API group. None accepts rules for any group.
-    """
-    roles = {"cluster-admin", *(("admin", "edit") if resource in _EDITABLE else ())}
-    for role in _of_kind(contents, "ClusterRole", "Role"):
-        for rule in kinds.values_at(role, ["rules"]):
-            if group is not None and not {"*", group} & kinds.texts_at(rule, "apiGroups"):
-                continue
-            if {"*", resource} & kinds.texts_at(rule, "resources") and {"*", *verbs} & kinds.texts_at(rule, "verbs"):
-                roles.add(role["metadata"]["name"])
-    return {
-        (str(subject.get("namespace") or kinds.namespace(binding)), str(subject.get("name")))
-        for binding in _of_kind(contents, "ClusterRoleBinding", "RoleBinding")
-        if kinds.texts_at(binding, "roleRef", "name") & roles
-        for subject in kinds.values_at(binding, ["subjects"])
-        if "ServiceAccount" in kinds.texts_at(subject, "kind")
-    }

@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from nodebake.builder.checks.objects import effect
+from nodebake.builder.checks.objects import controllers, effect
 from nodebake.builder.formats import kubeyaml
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.findings import Loc
@@ -166,7 +166,7 @@ def _namespaces_of_writers(objects: Sequence[Object], kind: str) -> set[str]:
     return {
         namespace
         for resource in resources
-        for namespace, _ in effect.accounts_that_may(objects, resource, "create", "patch", "update")
+        for namespace, _ in controllers.accounts_that_may(objects, resource, "create", "patch", "update")
     }
 
 

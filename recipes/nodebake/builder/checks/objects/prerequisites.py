@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from nodebake.builder import addons
-from nodebake.builder.checks.objects import effect
+from nodebake.builder.checks.objects import controllers
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render import kinds, operator_objects
@@ -113,7 +113,7 @@ class _Supply:
         self.aggregated = {f"{group}/{version}" for version, _, group in services}
         rights = [item for item in objects if kinds.group_kind(item)[0] == "rbac.authorization.k8s.io"]
         cluster_wide = [item for item in rights if item["kind"].startswith("Cluster")]
-        self.definers = effect.accounts_that_may(
+        self.definers = controllers.accounts_that_may(
             cluster_wide, "customresourcedefinitions", "create", group="apiextensions.k8s.io"
         )
 
