@@ -1,12 +1,18 @@
 """The node that `restore machine` chooses, and the pods that it takes into account."""
 
+import socket
+from contextlib import ExitStack
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.backup import node_client
+from nodebake.agent.backup import choice, node_client
+from nodebake.agent.backup.machine_restores import Progress
+from nodebake.agent.backup_store import bound_claims
+from nodebake.agent.backup_store.bound_claims import Claim
 from nodebake.agent.restore.machine.placement import Placement
+from nodebake.agent.restore.machine.plan import Options, Planner
 from nodebake.agent.restore.machine.users import Users, claims_of
 from nodebake.agent.volumes.directory import LocalVolume
 from nodebake.protocol.errors import AgentError
@@ -99,6 +105,43 @@ def test_earlier_choices_and_the_pods_other_volumes_count() -> None:
     assert placement.place([pod()], [], VOLUME, 6 * 10**8) == "a"
     with pytest.raises(AgentError, match=r"no other node fits: a lacks 201 MB of disk, b lacks 301 MB"):
         placement.place([pod()], [], VOLUME, 6 * 10**8)
+
+
+def test_volumes_without_pods_stay_together() -> None:
+    placement = Placement(api_with(nodes=[node("a"), node("b")]), "dead")
+    assert [placement.place([], [], VOLUME, 1) for _ in range(2)] == ["a", "a"]
+
+
+def test_an_evicted_pod_does_not_count_beside_its_successor() -> None:
+    pods = [pod("old", "files", cpu="1500m", nodeName="dead"), pod("new", "files", cpu="1500m")]
+    pods[0]["metadata"]["deletionTimestamp"] = "2027-01-01T00:00:00Z"
+    assert Users(api_with(pods=pods), "shop", ["shop/files"]).of(["shop/files"]) == pods[1:]
+    assert Users(api_with(pods=pods[:1]), "shop", ["shop/files"]).of(["shop/files"]) == pods[:1]
+
+
+def test_a_ready_node_that_does_not_answer_is_not_taken_for_alive(monkeypatch: pytest.MonkeyPatch) -> None:
+    silent = node("a")
+    silent["status"]["addresses"] = [{"type": "InternalIP", "address": "127.0.0.1"}]
+    monkeypatch.setattr(socket, "create_connection", Mock(side_effect=TimeoutError))
+    api = api_with()
+    api.call = lambda *_, **__: silent
+    with pytest.raises(AgentError, match="a does not answer"):
+        Planner(Mock(), api, Options("a"), Progress(), ExitStack()).plan()
+
+
+@pytest.mark.parametrize(("nodes", "stays"), [(["a"], True), (["b"], False), (["a", "b"], False)])
+def test_a_volume_that_cannot_move_is_not_overlooked(
+    monkeypatch: pytest.MonkeyPatch, nodes: list[str], stays: bool
+) -> None:
+    rule = {"key": HOSTNAME, "operator": "In", "values": nodes}
+    spec = {"hostPath": {}, "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [rule]}]}}}
+    claim = Claim("shop/db", {"metadata": {"name": "db"}}, {"metadata": {"name": "db"}, "spec": spec}, [], Mock())
+    monkeypatch.setattr(bound_claims, "read", lambda *_, **__: [claim])
+    monkeypatch.setattr(choice, "check", Mock())
+    api = api_with()
+    api.call = lambda *_, **__: node("a")
+    plan = Planner(Mock(), api, Options("a"), Progress(), ExitStack()).plan()
+    assert plan.remaining == (["shop/db"] if stays else [])
 
 
 def workload(name: str, *claims: str, **spec: object) -> Json:

@@ -53,6 +53,14 @@ def test_a_vacated_volume_cannot_be_released_and_its_data_is_listed(system: Syst
     assert [entry.name for entry in set_aside.scan(system)] == [Path(aside).name]
 
 
+def test_the_data_of_two_vacated_volumes_has_different_names(system: System) -> None:
+    other = LocalVolume("other", "a", f"/srv/claims/pvc-{uuid.UUID(int=2)}_shop_wal", 1)
+    write_atomic(system.path(other.path) / "file", "data")
+    for volume in (VOLUME, other):
+        relocation.vacate(system, volume)
+    assert len({entry.name for entry in set_aside.scan(system)}) == 2
+
+
 def test_only_a_held_volume_is_sent_and_only_a_provisioned_one_vacated(system: System) -> None:
     with pytest.raises(AgentError, match="is not held"), relocation.held_data(system, VOLUME.path):
         pass

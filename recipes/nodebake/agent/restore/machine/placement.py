@@ -60,6 +60,8 @@ class Placement:
     def place(self, pods: Sequence[Json], others: Iterable[Json], volume: LocalVolume, size: int) -> str:
         """Return the fitting node with the most free memory, or raise AgentError.
 
+        Volumes without pods all get the first fitting node, because a later pod of an operator may need several.
+
         Args:
             pods: The pods that need the volumes.
             others: The PersistentVolumes of these pods that do not move.
@@ -68,9 +70,10 @@ class Placement:
         """
         selectors = [other["spec"].get("nodeAffinity", {}).get("required") for other in others]
         reasons = []
-        for name in sorted(
-            self._nodes, key=lambda name: (-self._free(name, "memory"), self._planned_bytes[name], name)
-        ):
+        names = sorted(self._nodes)
+        if pods:
+            names.sort(key=lambda name: (-self._free(name, "memory"), self._planned_bytes[name]))
+        for name in names:
             if reason := self._objection(name, pods, selectors) or self._lack_of_room(name, volume, size):
                 reasons.append(f"{name} {reason}")
                 continue

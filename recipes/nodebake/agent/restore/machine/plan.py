@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -12,6 +12,7 @@ from functools import cached_property
 from nodebake.protocol import paths
 from nodebake.protocol.backups import claims
 from nodebake.protocol.errors import AgentError, UsageError
+from nodebake.protocol.types import Json
 
 from ...backup import choice, downtime, hold_owner, machine_restores, namespace_restores, node_client, restore
 from ...backup.hold_owner import Hold, Owner
@@ -70,7 +71,7 @@ class Step:
 
     Attributes:
         claim: The claim.
-        volume: Its volume on the machine.
+        volume: Its volume on the machine. The path is "" for a hostPath, a block device or a CSI volume.
         state: The state of that volume, or None if the machine is dead.
         copy: The new data. None is an empty volume, or the present data if the machine is alive.
         size: The bytes of the data.
@@ -139,6 +140,24 @@ class Plan:
         return "\n  ".join(lines)
 
 
+def steps_on(machine: str, bound: Iterable[Claim]) -> Iterator[Step]:
+    """Yield a step for each lasting claim whose volume is on a machine."""
+    for claim in bound:
+        volume = LocalVolume.of(claim.volume)
+        if volume is None and _is_tied_to(machine, claim.volume):
+            volume = LocalVolume(claim.volume["metadata"]["name"], machine, "", 0)
+        is_ending = claims.is_ephemeral(claim.manifest, claim.pods) or "deletionTimestamp" in claim.manifest["metadata"]
+        if volume and volume.node == machine and not is_ending:
+            yield Step(claim, volume)
+
+
+def _is_tied_to(machine: str, volume: Json) -> bool:
+    """Return whether a PersistentVolume names only this machine. Each CSI driver has its own label for that."""
+    terms = volume["spec"].get("nodeAffinity", {}).get("required", {}).get("nodeSelectorTerms", ())
+    rules = terms[0].get("matchExpressions", ()) if len(terms) == 1 else ()
+    return any(rule["operator"] == "In" and rule["values"] == [machine] for rule in rules)
+
+
 class Planner:
     """Makes the plan. `stack` keeps the backup target attached, if the plan needs copies."""
 
@@ -150,14 +169,7 @@ class Planner:
         self._stack = stack
         self._node = get_object(api, f"{NODES}/{options.machine}")
         self._claims = {claim.name: claim for claim in bound_claims.read(api, has_target=True)}
-        self._steps = [
-            Step(claim, volume)
-            for claim in self._claims.values()
-            if (volume := LocalVolume.of(claim.volume))
-            and volume.node == options.machine
-            and not claims.is_ephemeral(claim.manifest, claim.pods)
-            and "deletionTimestamp" not in claim.manifest["metadata"]
-        ]
+        self._steps = list(steps_on(options.machine, self._claims.values()))
         namespaces = {step.claim.namespace for step in self._steps}
         self._users = {
             name: Users(api, name, [claim.name for claim in self._claims.values() if claim.namespace == name])
@@ -201,12 +213,13 @@ class Planner:
         return plan
 
     def _for_ready_node(self) -> Plan:
+        service.require_alive(self._node)
         is_back = self._progress.boot_id is not None
         if self._progress.boot_id == service.boot_id(self._node):
             problem = f"{self._options.machine} has not restarted since it was taken out of service"
             raise AgentError(problem, "It may still have network volumes mounted. Reboot it, and run the command again")
         for step in self._steps:
-            step.state = restore.inspect(self._api, step.claim.manifest)
+            step.state = restore.inspect(self._api, step.claim.manifest) if step.volume.path else None
         lost = [step for step in self._steps if step.state and step.state.is_lost]
         if lost or self._progress.held:
             return Plan(Case.EMPTY, lost, brings_back=is_back)
@@ -218,7 +231,7 @@ class Planner:
         if claim.name in self._options.without:
             raise AgentError(_LEFT_OUT)
         if plan.case != Case.EMPTY and (step.volume.is_declared or not set_aside.claim_of(step.volume.path)):
-            raise AgentError("its volume is from the cluster file, or was made by hand, and so belongs to this machine")
+            raise AgentError("its volume is not a provisioned `local` volume, and so belongs to this machine")
         if (hold := hold_owner.read(claim.volume)) and hold != self._options.hold:
             if plan.case != Case.DEAD:  # a dead machine can neither finish nor cancel that restore
                 raise AgentError("another restore of it is not finished", f"Run: {hold.command}")

@@ -30,9 +30,15 @@ def require_dead(api: Api, name: str) -> None:
     remedy = "Repair the machine. Or power it off, and run the command again after a minute"
     if (node and not workloads.is_offline(node)) or abs(time.time() - renewed_at) < _LEASE_S:
         raise AgentError(f"{name} is not dead: its kubelet has reported within the last minute", remedy)
-    for address in node.get("status", {}).get("addresses", ()):
-        if address["type"] == "InternalIP" and _answers(address["address"]):
-            raise AgentError(f"{name} is not dead: its address {address['address']} answers", remedy)
+    if address := next(filter(_answers, _addresses(node)), ""):
+        raise AgentError(f"{name} is not dead: its address {address} answers", remedy)
+
+
+def require_alive(node: Json) -> None:
+    """Raise AgentError if a Ready machine does not answer. A Node stays Ready for a while after its machine's death."""
+    if _addresses(node) and not any(map(_answers, _addresses(node))):
+        problem = f"{node['metadata']['name']} does not answer, but its Node is still Ready"
+        raise AgentError(problem, "If the machine is off, run the command again after a minute")
 
 
 def boot_id(node: Json) -> str:
@@ -52,6 +58,10 @@ def set_out(api: Api, name: str, *, out: bool) -> None:
         others = [taint for taint in node["spec"].get("taints", ()) if taint["key"] != _TAINT["key"]]
         node["spec"]["taints"] = [*others, _TAINT] if out else others
         try_call(api, "PUT", path, node)
+
+
+def _addresses(node: Json) -> list[str]:
+    return [item["address"] for item in node.get("status", {}).get("addresses", ()) if item["type"] == "InternalIP"]
 
 
 def _answers(address: str) -> bool:

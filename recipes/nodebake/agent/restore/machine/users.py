@@ -35,7 +35,11 @@ class Users:
         self._existing = [pod for pod in api.items(f"/api/v1/namespaces/{namespace}/pods") if claims.is_active(pod)]
         names = {pod["metadata"]["name"] for pod in self._existing}
         active = {workloads.workload_of(pod) for pod in self._existing}
-        self._pods = list(self._existing)
+        # An evicted pod stays until its dead node is taken out of service, and must not count beside its successor.
+        staying = [claims_of(pod) for pod in self._existing if "deletionTimestamp" not in pod["metadata"]]
+        self._pods = [
+            pod for pod in self._existing if "deletionTimestamp" not in pod["metadata"] or claims_of(pod) not in staying
+        ]
         for (kind, name), item in self._workloads.items():
             for pod in self._future_pods(kind, item):
                 exists = pod["metadata"]["name"] in names if kind == "StatefulSet" else (kind, name) in active
