@@ -21,9 +21,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-import pyrage
-
-from nodebake.builder.credentials import recipients
+from nodebake.builder.credentials import passphrases, recipients
 from nodebake.builder.credentials.store_key import Key
 from nodebake.builder.util.atomic import fsync
 from nodebake.builder.util.errors import BakeError
@@ -162,7 +160,8 @@ class EncryptedFiles(PlainFiles):
         if lines := _recipients_in(self).lines:
             data = recipients.encrypt(data, lines, str(self._path))
         else:
-            data = pyrage.passphrase.encrypt(data, self._key.passphrase(self._path))
+            passphrase = self._key.passphrase(self._path).encode()
+            data = passphrases.encrypt(data, passphrase, os.urandom(32), passphrases.FOR_CHOSEN)
         super().write(ENCRYPTED, data)
         super().write(LOCAL_COPY, data)
         super().sync([ENCRYPTED])

@@ -11,6 +11,7 @@ from typing import Any
 
 import pyrage
 
+from nodebake.builder.credentials import passphrases
 from nodebake.builder.credentials.site_key import SiteKey
 from nodebake.builder.util import text_files
 from nodebake.builder.util.errors import BakeError, os_errors
@@ -64,13 +65,12 @@ class Key:
         Raises:
             BakeError: The key does not match. The error does not reveal the key.
         """
-        for_passphrase = data[:40].split(b"\n", 1)[-1].startswith(b"-> scrypt ")
-        try:
-            if for_passphrase:
-                return self._decrypt_with_passphrase(data, where)
-            return bytes(pyrage.decrypt(data, self._identities(where)))
-        except pyrage.DecryptError:
-            pass
+        for_passphrase = passphrases.is_needed_for(data)
+        if not for_passphrase:
+            with suppress(pyrage.DecryptError):
+                return bytes(pyrage.decrypt(data, self._identities(where)))
+        elif (plain := self._decrypt_with_passphrase(data, where)) is not None:
+            return plain
         remedy = "enter the correct passphrase, or add key=FILE"
         if self.site and not for_passphrase:
             remedy = f"add key=FILE with the right key, or copy that key to {self.site.path()}"
@@ -80,16 +80,14 @@ class Key:
             remedy=f"{remedy}. If the file is damaged, restore it from version control or from a backup",
         )
 
-    def _decrypt_with_passphrase(self, data: bytes, where: Path) -> bytes:
+    def _decrypt_with_passphrase(self, data: bytes, where: Path) -> bytes | None:
         """Up to 0.4.0, a store was encrypted with the undecoded first line, even with a byte order mark in it."""
         if self.file and self._passphrase is None:
             undecoded = self._content(self.file).split(b"\n")[0].rstrip(b"\r").decode(errors="backslashreplace")
-            with suppress(pyrage.DecryptError):
-                if undecoded:
-                    plain = bytes(pyrage.passphrase.decrypt(data, undecoded))
-                    self._passphrase = undecoded
-                    return plain
-        return bytes(pyrage.passphrase.decrypt(data, self.passphrase(where)))
+            if undecoded and (plain := passphrases.decrypt(data, undecoded.encode())) is not None:
+                self._passphrase = undecoded
+                return plain
+        return passphrases.decrypt(data, self.passphrase(where).encode())
 
     def opens(self, data: bytes) -> bool:
         """Return whether the site key or the file decrypts data that is encrypted for recipients."""

@@ -18,7 +18,7 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from nodebake.builder.credentials import encryption, store
+from nodebake.builder.credentials import encryption, passphrases, store
 from nodebake.builder.credentials.encryption import ENCRYPTED, LOCAL_COPY
 from nodebake.builder.credentials.store_key import Key
 from nodebake.builder.util.errors import BakeError
@@ -170,19 +170,8 @@ def test_an_empty_store_can_be_encrypted(tmp_path: Path, identity: Path) -> None
 
 @pytest.fixture
 def fast_passphrases(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Replace age's encryption with a passphrase, which is slow on purpose: it takes a second."""
-
-    def encrypt(data: bytes, passphrase: str) -> bytes:
-        return b"age-encryption.org/v1\n-> scrypt " + passphrase.encode() + b"\n" + data
-
-    def decrypt(data: bytes, passphrase: str) -> bytes:
-        head = encrypt(b"", passphrase)
-        if not data.startswith(head):
-            raise pyrage.DecryptError("Decryption failed")
-        return data.removeprefix(head)
-
-    monkeypatch.setattr(pyrage.passphrase, "encrypt", encrypt)
-    monkeypatch.setattr(pyrage.passphrase, "decrypt", decrypt)
+    """Lower the work factor, with which each encryption takes about a second."""
+    monkeypatch.setattr(passphrases, "FOR_CHOSEN", 4)
 
 
 @pytest.mark.slow
@@ -337,9 +326,7 @@ PROGRAM = """\
 import sys; from pathlib import Path; from datetime import datetime
 from nodebake.builder.credentials import encryption, store; from nodebake.builder.util.errors import BakeError
 from tests.support import samples
-import pyrage
-pyrage.passphrase.encrypt = lambda data, word: b"age-encryption.org/v1\\n-> scrypt " + word.encode() + b"\\n" + data
-pyrage.passphrase.decrypt = lambda data, word: data.split(b"\\n", 2)[2]
+encryption.passphrases.FOR_CHOSEN = 4
 directory, key = Path(sys.argv[1]), encryption.Key()
 try:
     if sys.argv[2] == "encrypt":
