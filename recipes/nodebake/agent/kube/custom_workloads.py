@@ -55,23 +55,15 @@ class CustomWorkload:
         wanted = len(self.pods) if self.replicas is None else self.replicas
         available = sum(map(workloads.is_serving, self.pods))
         conditions = []
-        if reason := self._objection():  # as between two steps of a rolling update, when all pods are ready
+        if reason := workloads.objection(
+            self.item
+        ):  # as between two steps of a rolling update, when all pods are ready
             available = min(available, wanted - 1)
             conditions = [{"type": "Ready", "status": "False", "reason": reason}]
         metadata = {**self.item.get("metadata", {}), "namespace": self.namespace, "name": self.name, "generation": 0}
         status = {"availableReplicas": available, "conditions": conditions}
         identity = {"apiVersion": "", "kind": self.kind, "metadata": metadata}
         return {**identity, "spec": {"replicas": wanted}, "status": status, "pods": self.pods}
-
-    def _objection(self) -> str:
-        """Return why the operator does not regard the resource as ready, or "". The status may have any form."""
-        with suppress(LookupError, TypeError, AttributeError):
-            if unready := workloads.condition(self.item, "Ready", "False"):
-                return f"its operator reports {unready.get('reason') or 'that it is not ready'}"
-            observed = workloads.condition(self.item, "Ready").get("observedGeneration")
-            if observed and observed < self.item["metadata"]["generation"]:
-                return "its operator has not seen the last change"
-        return ""
 
 
 def key_of(item: Json) -> str:

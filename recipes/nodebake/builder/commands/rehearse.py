@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from nodebake.builder.checks.objects import named_images
+from nodebake.builder.checks.objects import controller_images, named_images
 from nodebake.builder.clusterfile.fields import Malformed
 from nodebake.builder.clusterfile.manifest_folders import manifests_in
 from nodebake.builder.commands import graph
@@ -19,7 +19,7 @@ from nodebake.builder.commands.lab import system_image
 from nodebake.builder.commands.result import Result
 from nodebake.builder.lab import background, devices, host, runs
 from nodebake.builder.lab.namespaces import Namespaces
-from nodebake.builder.lab.rehearsal import miniature, table
+from nodebake.builder.lab.rehearsal import miniature, proofs, table
 from nodebake.builder.lab.rehearsal.stage import Stage
 from nodebake.builder.lab.rehearsal.steps import Rows, Steps
 from nodebake.builder.lab.rehearsal.table import Step
@@ -31,6 +31,7 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.sources.components import versions_of
 from nodebake.builder.sources.records import read_images
 from nodebake.builder.tasks.doit_plugin import runner
+from nodebake.builder.tasks.steps.charts import controllers_of
 from nodebake.builder.util.errors import BakeError, BakeErrors, printable
 from nodebake.builder.util.installation import PROJECT
 from nodebake.builder.util.interrupts import safe_interrupts
@@ -81,7 +82,27 @@ def rehearse(site: Build, manifests: Sequence[str]) -> Result:
         if not omission:
             results |= _update_and_roll_back(steps, second, old, new)
         changes = _limits(old_site, site.cluster, has_new_system=system != system_image(second)) if origin else []
-        return describe(machines, results, omission, changes)
+        advice = _remember(site, new if Step.UPDATE in results else old, results)
+        wants_upgrade = not (origin and origin.file.resolve() == site.cluster.file.resolve())
+        return describe(machines, results, omission, changes, advice, wants_upgrade=wants_upgrade)
+
+
+def _remember(site: Build, state: SiteState, results: table.Results) -> list[str]:
+    """Note in the lock file which controllers of the last installed state have worked. Return the lines that say so."""
+    lock = site.host.choices
+    rows = results.get(Step.UPDATE, results[Step.INSTALL])
+    verdicts = {name: rows[proofs.row_title(name)] for name in state.controllers if proofs.row_title(name) in rows}
+    proven = {name: list(row.started_images) for name, row in verdicts.items() if row.status is Status.READY}
+    refuted = {name for name, row in verdicts.items() if row.missing_images}
+    kept = {name: images for name, images in lock.section(controller_images.SECTION).items() if name not in refuted}
+    lines = []
+    if lock.path.exists() or not site.ownership.history().records:  # a new file would hide that the old one is lost
+        lock.replace({controller_images.SECTION: kept | proven})
+        lines += ["", f"{lock.path.name} now names the controllers whose images are proven. Commit that file."]
+    if not argument("images"):  # otherwise the site may lack an image, which only an entry of the lock file can show
+        lines += ["", "Without the new lock file, add these lines to the cluster file:", "", "acknowledgedWarnings:"]
+        lines += [f"  - {json.dumps(f'{Kind.UNKNOWN_IMAGES}:{name}')}" for name in proven]
+    return lines if proven else []
 
 
 def _update_and_roll_back(steps: Steps, build: Build, old: SiteState, new: SiteState) -> dict[Step, Rows]:
@@ -223,15 +244,26 @@ def _build(build: Build, site: Cluster, *names: str) -> SiteState:
     build.remember_lock()  # the next build starts from the site's lock file, and must notice what that lacks
     warnings = build.host.progress.warning_log.entries
     foreign = {warning.subject for warning in warnings if warning.kind is Kind.IMAGE_ARCHITECTURE}
-    return SiteState(site, named_images.provided_by(read_images(build.record("images", "amd64"))), foreign)
+    images = named_images.provided_by(read_images(build.record("images", "amd64")))
+    return SiteState(site, images, foreign, controllers=controllers_of(build))
 
 
-def describe(machines: Sequence[str], results: table.Results, omission: str, changes: Sequence[str] = ()) -> Result:
+def describe(
+    machines: Sequence[str],
+    results: table.Results,
+    omission: str,
+    changes: Sequence[str] = (),
+    advice: Sequence[str] = (),
+    *,
+    wants_upgrade: bool = True,
+) -> Result:
     """Return the table with its log lines, and the same for pipelines.
 
     Args:
         omission: Why no upgrade was tested, or "".
         changes: The changes that the lab cannot rehearse.
+        advice: Lines to print below the table.
+        wants_upgrade: False if the operator has asked only for the installation.
     """
     update = results.get(Step.UPDATE, {})
     if update.keys() == {ROLLOUT}:
@@ -251,11 +283,15 @@ def describe(machines: Sequence[str], results: table.Results, omission: str, cha
         for step, rows in results.items()
         for title, row in sorted(rows.items())
     ]
+    is_tested = not (omission or is_cut_short)
     document = {
         "machines": machines,
-        "upgrade_tested": not (omission or is_cut_short),
+        "upgrade_tested": is_tested,
         "workloads": workloads,
         "missing_images": table.missing_images(results),
     }
-    text = printable("\n".join(table.lines(results, omission)))
-    return Result(text, document, has_failures=table.has_failures(results))
+    lines = list(table.lines(results, omission, advice))
+    is_incomplete = wants_upgrade and not is_tested
+    if is_incomplete and not update:
+        lines.append("That counts as a failure. To rehearse only the installation, add from=.")
+    return Result(printable("\n".join(lines)), document, has_failures=is_incomplete or table.has_failures(results))

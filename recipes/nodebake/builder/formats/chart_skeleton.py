@@ -13,6 +13,8 @@ import tarfile
 import zlib
 from typing import Final
 
+import yaml
+
 from nodebake.builder.formats import values_schema
 
 _MAX_BYTES: Final = 100 << 20  # unpacked; Helm 4 has the same limit (pkg/chart/loader/archive)
@@ -48,6 +50,11 @@ class ChartSkeleton:
             self.archive = self._reduce(chart)
         except (OSError, EOFError, RecursionError, tarfile.TarError, zlib.error) as error:
             raise ValueError("the chart or a subchart is not a valid .tgz archive") from error
+
+    @property
+    def version(self) -> str:
+        """The version in Chart.yaml, which Helm must have accepted."""
+        return str(next(yaml.load_all(self.metadata["Chart.yaml"], yaml.BaseLoader))["version"])
 
     def selected(self, output: str) -> list[tuple[str, bytes]]:
         """Return path and content of the files in the output of `helm template --include-crds`, sorted by path."""

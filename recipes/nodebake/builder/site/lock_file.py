@@ -14,7 +14,8 @@ builder/sources/ write its sections, and verify each entry before a build host f
     signatures                 accepted image signatures                 the repository, and signedBy
 
 `debian` has the date of the security index, and `images` the source of the pause image. `import` names the last
-imported export, and turns off all downloads.
+imported export, and turns off all downloads. `rehearsed` has the images that a rehearsal has seen each controller
+start. Its entries only decide about a warning, so they are not verified.
 """
 
 from pathlib import Path

@@ -271,8 +271,9 @@ class Kind(StrEnum):
     UNKNOWN_IMAGES = (
         "unknown-images",
         Group.OBJECTS,
-        "object",
-        "a controller may start pods [whose images the build cannot find](ship-an-application.md#undetectable-images)",
+        "object and version",
+        "no rehearsal has proven that the build has [the images that a controller "
+        "starts](ship-an-application.md#undetectable-images)",
     )
     IMAGE_ARCHITECTURE = (
         "image-architecture",

@@ -8,6 +8,7 @@ The agent's custom_workloads.py gives a custom resource the form of a Deployment
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import NamedTuple
 
@@ -125,6 +126,17 @@ def custom_owner(item: Json) -> Json:
     return {}
 
 
+def objection(resource: Json) -> str:
+    """Return why its operator does not regard a custom resource as ready, or "". The status may have any form."""
+    with suppress(LookupError, TypeError, AttributeError):
+        if unready := condition(resource, "Ready", "False"):
+            return f"its operator reports {unready.get('reason') or 'that it is not ready'}"
+        observed = condition(resource, "Ready").get("observedGeneration")
+        if observed and observed < resource["metadata"]["generation"]:
+            return "its operator has not seen the last change"
+    return ""
+
+
 def owner_of(pod: Json) -> Json:
     """Return the reference to the owner that would create a pod again, or {}."""
     return controller_of(pod) or custom_owner(pod)
@@ -230,8 +242,8 @@ def explain(workload: Json, pods: Sequence[Json], offline: Collection[str] = ())
     if workload["kind"] == "Job":
         return "not complete"
     ready, wanted = count_pods(workload)
-    if len(pods) >= wanted and (objection := condition(workload, "Ready", "False")):  # of a custom resource
-        return str(objection["reason"])
+    if len(pods) >= wanted and (unready := condition(workload, "Ready", "False")):  # of a custom resource
+        return str(unready["reason"])
     return f"{ready} of {wanted} pods are updated and available"
 
 

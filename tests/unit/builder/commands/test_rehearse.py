@@ -1,10 +1,12 @@
 """The arguments, the throwaway build and the output of `doit rehearse`."""
 
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
+from nodebake.builder.checks.objects import controller_images
 from nodebake.builder.commands import cli, rehearse
 from nodebake.builder.commands.arguments import command_line
 from nodebake.builder.lab.rehearsal import miniature
@@ -122,9 +124,9 @@ def test_the_update_resolves_an_entry_that_the_current_lock_file_lacks(site: Bui
 
 def test_only_failures_fail_and_missing_images_can_be_pasted(site: Build, tmp_path: Path) -> None:
     rows = {"Pod a": Verdict(Status.READY), "Pod gpu": Verdict(Status.UNTESTABLE)}
-    assert cli._report(rehearse.describe([], {Step.INSTALL: rows}, "no reason"), as_json=True) == 0
+    assert cli._report(rehearse.describe([], {Step.INSTALL: rows}, "no reason", wants_upgrade=False), as_json=True) == 0
     rows["Pod db"] = Verdict(Status.FAILED, "missing", ["quay.io/team/db:1"], log=["\x1b[2Jpanic"])
-    result = rehearse.describe([], {Step.INSTALL: rows}, "no reason")
+    result = rehearse.describe([], {Step.INSTALL: rows}, "no reason", wants_upgrade=False)
     assert cli._report(result, as_json=False) == 1
     *_, images, summary = result.text.split("\n\n")
     assert "| \\x1b[2Jpanic" in result.text and not result.document["upgrade_tested"]
@@ -195,3 +197,71 @@ def test_only_a_patch_of_kubernetes_is_rolled_back(
     results = rehearse._update_and_roll_back(steps, build, old, new)
     assert steps.roll_out.call_count == rollouts
     assert ("minor upgrade" in results[Step.ROLLBACK][ROLLOUT].reason) == (rollouts == 1)
+
+
+OPERATOR = "Deployment/shop/operator@1.0"
+ROW = "Images of Deployment shop/operator"
+PROVEN = Verdict(Status.READY, started_images=["a.example/agent:1"])
+
+
+@pytest.fixture
+def steps(site: Build, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Stand in for the lab and its builds. The site has one controller, and both states give the same files."""
+    steps = Mock(seeds=[], **{"install.return_value": {ROW: PROVEN}})
+    state = SiteState(site.cluster, (), controllers=[OPERATOR])
+    monkeypatch.setattr(rehearse, "_temporary_lab", lambda _: nullcontext((tmp_path / "lab", None)))
+    for name, result in {"_build": state, "system_image": None, "Stage": Mock(), "Steps": steps}.items():
+        monkeypatch.setattr(rehearse, name, Mock(return_value=result))
+    monkeypatch.setattr("nodebake.builder.lab.devices.restrict", Mock())
+    monkeypatch.setattr("nodebake.builder.site.history.generation", Mock(return_value=Mock(number=1)))
+    return steps
+
+
+@pytest.mark.usefixtures("steps")
+@pytest.mark.parametrize(("origin", "code"), [("", 1), ("copy", 1), (".", 0)])
+def test_an_untested_upgrade_fails_unless_only_the_installation_is_wanted(
+    site: Build, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, origin: str, code: int
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "copy").mkdir()
+    site.cluster.file.copy_into(tmp_path / "copy")
+    command_line.options |= {"from": origin} if origin else {}
+    result = rehearse.rehearse(site, [])
+    assert cli._report(result, as_json=False) == code
+    assert result.text.endswith("add from=.") == bool(code)
+
+
+def test_an_update_that_the_lab_cannot_finish_fails() -> None:
+    update = dict.fromkeys(["Pod gpu", ROLLOUT], Verdict(Status.UNTESTABLE))
+    assert rehearse.describe([], {Step.INSTALL: {}, Step.UPDATE: update}, "").has_failures
+
+
+def test_a_proof_is_remembered_until_the_controller_lacks_an_image(site: Build, steps: Mock, tmp_path: Path) -> None:
+    def is_proven() -> bool:
+        return not list(controller_images.unproven(site.cluster, {OPERATOR: ""}, lock_file.of(site.cluster)))
+
+    [warning] = controller_images.unproven(site.cluster, {OPERATOR: ""}, site.host.choices)
+    *_, lines, _ = rehearse.rehearse(site, []).text.split("\n\n")
+    assert is_proven() and warning.matches(load(tmp_path, SMALL + lines).acknowledged_warnings)
+    steps.install.return_value = {ROW: Verdict(Status.UNTESTABLE, "no sample")}
+    assert "acknowledgedWarnings" not in rehearse.rehearse(site, []).text and is_proven()
+    steps.install.return_value = {ROW: Verdict(Status.UNTESTABLE, "not ready", ["a.example/other:1"])}
+    rehearse.rehearse(site, [])
+    assert not is_proven()
+
+
+def test_the_proof_of_the_earlier_state_does_not_count_for_the_update(site: Build) -> None:
+    results = {
+        Step.INSTALL: {ROW: PROVEN},
+        Step.UPDATE: {ROLLOUT: Verdict(Status.FAILED)},
+        Step.ROLLBACK: {ROW: PROVEN},
+    }
+    assert rehearse._remember(site, SiteState(site.cluster, (), controllers=[OPERATOR]), results) == []
+    assert not site.host.choices.path.exists()
+
+
+def test_images_of_tests_give_no_lines_that_would_hide_their_absence(site: Build) -> None:
+    command_line.options["images"] = "test-images"
+    state = SiteState(site.cluster, (), controllers=[OPERATOR])
+    assert "acknowledgedWarnings:" not in rehearse._remember(site, state, {Step.INSTALL: {ROW: PROVEN}})
+    assert list(controller_images.incomplete(site.cluster, [OPERATOR], site.host.choices, provided=()))

@@ -92,3 +92,13 @@ def test_a_seed_job_fails_unless_it_completes(status: Status, result: Status) ->
     seed = {"kind": "Job", "metadata": {"namespace": "a", "name": "seed"}}
     rows = steps.Steps(stage, [seed], [], 600).install(SiteState(samples.ha(), ()))
     assert (rows["Job a/seed"].status, rows["Pod a/gpu"].status) == (result, Status.UNTESTABLE)
+
+
+@pytest.mark.parametrize(("outcome", "names"), [(RolloutState.FINISHED, ["a"]), (RolloutState.PAUSED, ())])
+def test_an_unfinished_update_proves_no_controller(outcome: RolloutState, names: list[str]) -> None:
+    snapshots = [Mock(rollout=None), Mock(rollout=replace(WAITING, state=outcome))]
+    stage = Mock(**{"snapshot.side_effect": snapshots, "run_jobs.return_value": {}})
+    state = SiteState(samples.ha(), (), controllers=["a"])
+    stage.watch.return_value = Snapshot(state, [], NOW)
+    steps.Steps(stage, [], [], 600).roll_out(state, ["update-2.tar"])
+    assert stage.watch.call_args.args[0].controllers == names

@@ -1,6 +1,6 @@
 """Recognize controllers by the rights of their service accounts. No I/O.
 
-A controller is a workload that keeps running, and that may create other objects.
+A controller is a workload that keeps running, and that may create or change other objects.
 """
 
 from collections.abc import Mapping, Sequence
@@ -26,14 +26,39 @@ _EDITABLE: Final = ("configmaps", "persistentvolumeclaims", "secrets", "services
 
 def that_may_create(manifests: Sequence[Manifest], resources: Mapping[str, str]) -> list[Manifest]:
     """Return the controllers among valid objects that may create one of the resources (plural name -> API group)."""
-    manifests = [item for item in manifests if kinds.group_kind(item.content)[0] in operator_objects.OWN_GROUPS]
-    contents = [manifest.content for manifest in manifests]
+    contents = [manifest.content for manifest in _built_in(manifests)]
     accounts = {
         account
         for resource, group in resources.items()
         for account in accounts_that_may(contents, resource, "create", group=group)
     }
-    return [item for item in manifests if item.content["kind"] in _KINDS and account_of(item.content) in accounts]
+    return [item for item in _built_in(manifests, *_KINDS) if account_of(item.content) in accounts]
+
+
+def injectors(manifests: Sequence[Manifest]) -> list[Manifest]:
+    """Return the workloads among valid objects that serve a webhook which may add containers to pods."""
+    addresses = {
+        (service["namespace"], service["name"])
+        for configuration in _built_in(manifests, "MutatingWebhookConfiguration")
+        for webhook in kinds.values_at(configuration.content, ["webhooks"])
+        if "pods" in kinds.texts_at(webhook, "rules", "resources")
+        for service in kinds.values_at(webhook, ("clientConfig", "service"))
+    }
+    services = [manifest.content for manifest in _built_in(manifests, "Service")]
+    return [
+        workload
+        for service in services
+        if (kinds.namespace(service), service["metadata"]["name"]) in addresses
+        for workload in _built_in(manifests, *_KINDS)
+        if kinds.namespace(workload.content) == kinds.namespace(service)
+        if _selects(service, ("spec", "selector"), kinds.pod_template(workload.content))
+    ]
+
+
+def _built_in(manifests: Sequence[Manifest], *names: str) -> list[Manifest]:
+    """Return the objects of Kubernetes' own API groups: all, or those of these kinds."""
+    selected = (item for item in manifests if not names or item.content["kind"] in names)
+    return [item for item in selected if kinds.group_kind(item.content)[0] in operator_objects.OWN_GROUPS]
 
 
 def account_of(workload: Mapping[str, Any]) -> tuple[str, str]:

@@ -3,13 +3,11 @@
 A controller that would give an object its effect is recognized by the rights of its service account.
 """
 
-import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from nodebake.builder.addons.storage.objects import STORAGE_CLASS, ends_retention
-from nodebake.builder.checks.objects import controllers, named_images
 from nodebake.builder.checks.objects.controllers import account_of, accounts_that_may
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster
@@ -23,8 +21,6 @@ _SHOWN: Final = 5  # warnings for one kind of problem
 _ENFORCE: Final = "pod-security.kubernetes.io/enforce"
 _MULTUS: Final = "/thin_entrypoint"
 _CNI_CONFIGURATION: Final = "/etc/cni/net.d"
-# The images of programs that may create everything, but start only their users' pods. Rights cannot show that.
-_DEPLOYERS: Final = re.compile(r"(^|/)(argocd|fluxcd/[\w-]+|headlamp|velero)[:@]")
 # type of volume -> the program that the kubelet runs to mount it, and its Debian package
 _VOLUME_CLIENTS: Final = {"iscsi": ("iscsiadm", "open-iscsi"), "nfs": ("mount.nfs", "nfs-common")}
 
@@ -44,7 +40,7 @@ def warnings(
     contained, _ = operator_objects.read(cluster.extra_objects)
     contained = [*operator_objects.last_copies(contained), *rendered]
     manifests = [item for item in contained if kinds.group_kind(item.content)[0] in operator_objects.OWN_GROUPS]
-    problems = [*_problems(cluster, manifests, violation), *_unknown_images(cluster, manifests, contained)]
+    problems = list(_problems(cluster, manifests, violation))
     if not cluster.has_os_image:  # Nodebake's operating system has open-iscsi and nfs-common
         problems += _storage_clients(manifests)
     return as_warnings(cluster, problems)
@@ -164,22 +160,6 @@ def _multus_renews_token(arguments: Iterable[object]) -> bool:
     )
 
 
-def _unknown_images(
-    cluster: Cluster, manifests: Sequence[Manifest], with_custom: Sequence[Manifest]
-) -> Iterator[Problem]:
-    """Yield each controller that may start pods whose images are compiled into it, as _problems() does."""
-    for manifest in controllers.that_may_create(manifests, controllers.PODS):
-        item = manifest.content
-        is_deployer = any(map(_DEPLOYERS.search, kinds.texts_at(_pod(item), "containers", "image")))
-        if not is_deployer and _names_only_own_images(manifest, with_custom, cluster):
-            yield (
-                manifest,
-                Kind.UNKNOWN_IMAGES,
-                "may start other pods, but names no related image for them, so the build may lack their images",
-                "Run `sudo doit rehearse` to find them, add them to images, and acknowledge this warning",
-            )
-
-
 def _storage_clients(manifests: Sequence[Manifest]) -> Iterator[Problem]:
     """Yield each object that may need a program of the machines' own Linux, as _problems() does."""
     for manifest in manifests:
@@ -193,22 +173,6 @@ def _storage_clients(manifests: Sequence[Manifest]) -> Iterator[Problem]:
                     f"needs {program} on the machines, which Nodebake does not install",
                     f"Make sure that the operating system has {package}",
                 )
-
-
-def _names_only_own_images(workload: Manifest, manifests: Sequence[Manifest], cluster: Cluster) -> bool:
-    """Return whether neither a workload nor the configuration in its chart or file names a related image.
-
-    A related image has the same path as one of the workload's own, such as quay.io/team/. Other guesses prove
-    nothing: Istio's configuration names busybox, but not its proxy.
-
-    Return False if its images are in one of the cluster's registries, because that registry can have the others too.
-    """
-    siblings = [item.content for item in manifests if item.origin == workload.origin]
-    images = named_images.find([workload.content, *(item for item in siblings if not _pod(item))], cluster)
-    own_images = [image for image in images if not image.is_guess]
-    publishers = {image.name.rpartition("/")[0] for image in own_images} - {"docker.io/library"}
-    has_related = any(image.is_guess and image.name.rpartition("/")[0] in publishers for image in images)
-    return not has_related and not all(image.exemption for image in own_images)
 
 
 def title(item: Object) -> str:

@@ -1,6 +1,7 @@
 """Find the images that Kubernetes objects name, and check that the build has those of extraObjects."""
 
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from types import MappingProxyType
@@ -29,6 +30,10 @@ _REFERENCE = re.compile(
     re.VERBOSE,
 )
 _VERSION = re.compile(r"v?\d+\.\d|latest$")
+_PREFIXED = re.compile(
+    r"(?P<prefix>.*?)(?:[._-]?image)?[._-]?(?P<part>registry|repository|image|tag|digest|version)", re.IGNORECASE
+)
+_IMAGE_FIELD = re.compile(r"image[._-]?(name|ref|reference)?$|^related_image_", re.IGNORECASE)
 _PLACEHOLDER = "auto"  # Istio's webhook replaces it with the image of the proxy
 _VOLUME = "volumes.image"
 _COMMENT = re.compile(r"^\s*#.*", re.MULTILINE)
@@ -129,6 +134,9 @@ def references(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, tu
     if isinstance(value, str):
         yield from ((reference, path, False) for reference in _in_text(value, field))
     elif isinstance(value, list):
+        if field == "env":
+            variables = (item for item in value if isinstance(item, Mapping))
+            yield from _in_parts({str(item.get("name")): item.get("value") for item in variables}, path)
         for previous, item in zip(["", *value], value, strict=False):
             is_option = isinstance(previous, str) and re.fullmatch(r"-[\w.-]*image", previous, re.IGNORECASE)
             yield from references(item, (*path, previous) if is_option else path)  # ["--image", "app:1"]
@@ -140,9 +148,21 @@ def references(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, tu
         elif field == "volumes" and isinstance(image := value.get("image"), Mapping) and "reference" in image:
             yield str(rest.pop("image")["reference"]), (*path, "image"), True
         elif value.get("enabled") is not False:
-            yield from ((reference, path, False) for reference in _in_text(_joined(value, field), "image"))
+            yield from _in_parts(value, path)
         for key, item in rest.items():
             yield from references(item, (*path, str(value["name"]) if key == "value" and "name" in value else key))
+
+
+def _in_parts(fields: Mapping[str, Any], path: tuple[str, ...]) -> Iterator[tuple[str, tuple[str, ...], bool]]:
+    """Yield the guesses that are split into fields. Their names may have a prefix, as scanner.tag has."""
+    groups: dict[str, dict[str, Any]] = defaultdict(dict, {"": dict(fields)})
+    for key, value in fields.items():
+        if value and isinstance(value, str) and (match := _PREFIXED.fullmatch(key)):
+            groups[match["prefix"]][match["part"].lower()] = value
+    for prefix, parts in groups.items():
+        place = (*path, prefix) if prefix else path
+        for reference in _in_text(_joined(parts, place[-1] if place else ""), "image"):
+            yield reference, place, False
 
 
 def _joined(fields: Mapping[str, Any], parent: str) -> str:
@@ -161,11 +181,11 @@ def _joined(fields: Mapping[str, Any], parent: str) -> str:
 def _in_text(text: str, field: str) -> Iterator[str]:
     """Yield the image references that are the whole text, or follow a name and "=" or ":" in it.
 
-    Each has a tag or a digest. If the name does not end in "image", the reference must also have a registry, and must
+    Each has a tag or a digest. Unless the name is one for an image, the reference must also have a registry, and must
     not look like a label, taint or resource (example.com/gpu:1): these have neither a port, a second "/" nor a version.
     """
     for name, reference in _REFERENCE.findall(_COMMENT.sub("", text)):
         image = parse(reference)
         is_specific = "/" in image.repository or ":" in image.registry or image.digest or _VERSION.match(image.tag)
-        if (name or field).lower().endswith("image") or (is_specific and reference.startswith(f"{image.registry}/")):
+        if _IMAGE_FIELD.search(name or field) or (is_specific and reference.startswith(f"{image.registry}/")):
             yield reference

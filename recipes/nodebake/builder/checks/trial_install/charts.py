@@ -15,6 +15,7 @@ from nodebake.builder.artifacts.node import any_images
 from nodebake.builder.checks.objects import (
     backup_annotations,
     backup_commands,
+    controller_images,
     effect,
     lost_secrets,
     names,
@@ -76,11 +77,13 @@ class Examination(NamedTuple):
         images: NAMESPACE/NAME of each release -> its images.
         warnings: About the charts and about extraObjects, each with place and remedy.
         crds: NAMESPACE/NAME of each release -> the objects of its crds/ that control planes apply.
+        controllers: The names of the controllers that may start images of their own choice.
     """
 
     images: dict[str, list[NamedImage]]
     warnings: list[BakeWarning]
     crds: Mapping[str, Sequence[Object]] = {}
+    controllers: Sequence[str] = ()
 
     def describe_images(self) -> str:
         lines = []
@@ -132,6 +135,10 @@ def check(cluster: Cluster, materials: Materials, host: BuildHost) -> Examinatio
         violation = partial(installation.pod_security_violation, server, cluster)
         examination.warnings.extend(effect.warnings(cluster, rendered, selection.noting(violation, outcome)))
         examination.warnings.extend(unprotected.warnings(cluster, rendered))
+        versions = {release.chart.title: release.skeleton.version for release in releases}
+        controllers = controller_images.find([*operator_objects.last_copies(applied), *rendered], versions)
+        controllers = {redactor.text(name): place for name, place in controllers.items()}
+        examination.warnings.extend(controller_images.unproven(cluster, controllers, host.choices))
         examination.warnings.extend(abandoned_claims.warnings(selection, materials.previous, removed))
         present = [manifest.content for manifest in (*manifests, *rendered)]
         examination.warnings.extend(lost_secrets.warnings(examination.warnings, materials.previous, present))
@@ -142,6 +149,7 @@ def check(cluster: Cluster, materials: Materials, host: BuildHost) -> Examinatio
     return examination._replace(
         warnings=list(map(redactor.warning, examination.warnings)),
         crds={title: operator_objects.contents(items) for title, items in crds.items()},
+        controllers=list(controllers),
     )
 
 

@@ -20,6 +20,7 @@ from nodebake.builder.lab.namespaces import Namespaces
 from nodebake.builder.lab.rehearsal.settling import Settling
 from nodebake.builder.lab.rehearsal.verdicts import SiteState, Snapshot, Status, Verdict, title_of
 from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.render import kinds
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import abbreviate
 from nodebake.protocol.types import Json
@@ -27,11 +28,13 @@ from nodebake.protocol.updates.rollout import CONFIG_MAP
 
 _LOG_LINES = 10
 _POLL_S = 3
+_LISTING_S = 600  # kubectl asks for one kind after the other
 # Arguments of `kubectl get`. The controller's records come first, so that the workloads that they announce are seen.
 _QUERIES = (
     f"configmaps {CONFIG_MAP} nodebake-inventory nodebake-charts --namespace=kube-system --ignore-not-found",
     "deployments.apps,statefulsets.apps,daemonsets.apps,cronjobs.batch,jobs.batch,pods,"
-    "services,ingresses.networking.k8s.io,pdb,pvc,pv,sc,nodes,events -A",
+    "services,ingresses.networking.k8s.io,pdb,pvc,pv,sc,nodes,events -A --show-managed-fields",
+    "crds,mutatingwebhookconfigurations,clusterroles,clusterrolebindings,roles,rolebindings -A",
 )
 
 
@@ -174,7 +177,17 @@ class Stage:
     def snapshot(self, state: SiteState, outage_s: int = 0) -> Snapshot:
         """Return the current objects."""
         objects = wait(self._objects, 120 + outage_s, "the API server answers", interval=_POLL_S)
-        return Snapshot(state, [item for item in objects if self._past.isdisjoint(_uids(item))], datetime.now(UTC))
+        objects = [item for item in objects if self._past.isdisjoint(_uids(item))]
+        return Snapshot(state, objects, datetime.now(UTC), *self._custom_resources(objects))
+
+    def _custom_resources(self, objects: Sequence[Json]) -> tuple[list[Json], str]:
+        """Return the resources of all definitions, and kubectl's error. A failing webhook must not end the step."""
+        names = [item["metadata"]["name"] for item in objects if kinds.defined_by([item])]
+        if not names:
+            return [], ""
+        command = [*self._kubectl, "get", ",".join(names), "-A", "--output=json", "--request-timeout=10s"]
+        result = self._namespaces.run(command, check=False, timeout=_LISTING_S)
+        return json.loads(result.stdout or "{}").get("items", []), result.stderr.strip() if result.returncode else ""
 
     def _objects(self) -> list[Json]:
         self._supervise()

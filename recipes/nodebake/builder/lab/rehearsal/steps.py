@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import yaml
 
 from nodebake.builder.lab.background import log
+from nodebake.builder.lab.rehearsal import proofs
 from nodebake.builder.lab.rehearsal.settling import Settling
 from nodebake.builder.lab.rehearsal.stage import Stage
 from nodebake.builder.lab.rehearsal.verdicts import ROLLOUT, SiteState, Snapshot, Status, Verdict, job_of, title_of
@@ -93,7 +94,10 @@ class Steps:
         else:
             has_finished = rollout.state == RolloutState.FINISHED and command.wait() != 1
             outcome = Verdict(Status.READY if has_finished else Status.FAILED, rollout.message)
-        seconds = self.timeout if outcome.status is Status.READY else min(self.timeout, _AFTER_FAILURE_S)
+        seconds = self.timeout
+        if outcome.status is not Status.READY:
+            seconds = min(self.timeout, _AFTER_FAILURE_S)
+            state = state._replace(controllers=())  # they may still run in their earlier versions
         snapshot = self.stage.watch(state, settling, seconds)
         return {ROLLOUT: outcome} | self._check(state, settling, snapshot)
 
@@ -109,7 +113,7 @@ class Steps:
         snapshot = self.stage.watch(state, settling, self.timeout)
         rows = settling.result(snapshot.injections(self.stage.admit)) | rows
         self.stage.forget(snapshot, [*self.seeds, *self.tests, *cron_jobs])
-        return rows
+        return rows | proofs.verdicts(snapshot, rows)
 
     def _test_releases(self, state: SiteState, settling: Settling, snapshot: Snapshot) -> Rows:
         """Run `helm test` for each installed release that has tests. The build leaves out the images of tests."""

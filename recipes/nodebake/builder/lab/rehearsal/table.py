@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from enum import StrEnum
 
 from nodebake.builder.lab.rehearsal.verdicts import ROLLOUT, Status, Verdict
@@ -45,8 +45,8 @@ def missing_images(results: Results) -> list[str]:
     return sorted({image for row in rows.values() for image in row.missing_images})
 
 
-def lines(results: Results, omission: str) -> Iterator[str]:
-    """Yield the table with the worst rows last, and a summary. `omission` says why no upgrade was tested, or is ""."""
+def lines(results: Results, omission: str, advice: Sequence[str]) -> Iterator[str]:
+    """Yield the table with the worst rows last, advice and a summary. `omission` says why no upgrade was tested."""
     table: dict[str, dict[Step, Verdict]] = {}
     for step, rows in results.items():
         for title, row in rows.items():
@@ -63,6 +63,7 @@ def lines(results: Results, omission: str) -> Iterator[str]:
     if missing := missing_images(results):
         yield from ("", "Add these images to the cluster file, unless only your tests need them:", "", "images:")
         yield from (f"  - {image}" for image in missing)
+    yield from advice
     counts = Counter(row.status for rows in results.values() for row in rows.values())
     failed = f"{counts[Status.FAILED]} failed"
     if counts[Status.FAILED] and not has_failures(results):

@@ -4,11 +4,13 @@ import base64
 import gzip
 import json
 import re
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import StrEnum
 from fnmatch import fnmatchcase
+from functools import cached_property
 from math import ceil
 from typing import NamedTuple
 
@@ -17,6 +19,7 @@ from nodebake.builder.checks.objects.named_images import references
 from nodebake.builder.lab.rehearsal import dead_ends, placement
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.resources import ADDON_LABEL
+from nodebake.builder.render import kinds
 from nodebake.protocol.images.image_names import containerd_name, is_valid, parse
 from nodebake.protocol.kubernetes import workloads
 from nodebake.protocol.kubernetes.workloads import condition, container_statuses, seconds
@@ -49,6 +52,7 @@ class Verdict(NamedTuple):
         is_final: No retry is pending that could end the failure.
         probe_wait: Seconds until the liveness probes of a ready workload have had the chance to fail.
         is_recovering: The workload is ready, and waits only for a container to outlast the run before its one restart.
+        started_images: In the row of a controller that has worked, the images that it has chosen.
     """
 
     status: Status
@@ -59,6 +63,7 @@ class Verdict(NamedTuple):
     is_final: bool = False
     probe_wait: int = 0
     is_recovering: bool = False
+    started_images: Sequence[str] = ()
 
     @property
     def severity(self) -> int:
@@ -73,21 +78,31 @@ class SiteState(NamedTuple):
         images: containerd's names of the images that the lab has.
         foreign_images: Those that the site has only for arm64.
         changed_at: When the last rollout or seed Job ended, in seconds since 1970. Either may break a running pod.
+        controllers: The names from controller_images.find().
     """
 
     cluster: Cluster
     images: Collection[str]
     foreign_images: Collection[str] = ()
     changed_at: float = 0
+    controllers: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
 class Snapshot:
-    """The objects that the lab's API server had at the time `now`."""
+    """The objects that the lab's API server had at the time `now`.
+
+    Attributes:
+        objects: Those of Kubernetes' own kinds.
+        custom: The custom resources, whose kinds may have the same names.
+        unlisted: kubectl's error if some custom resources are missing from `custom`.
+    """
 
     state: SiteState
     objects: Sequence[Json]
     now: datetime
+    custom: Sequence[Json] = ()
+    unlisted: str = ""
 
     @property
     def site(self) -> Cluster:
@@ -100,14 +115,14 @@ class Snapshot:
         return Rollout.parse(json.loads(text)) if text else None
 
     def verdicts(self) -> dict[str, Verdict]:
-        """Return title -> verdict. Objects other than workloads and releases appear only if something is wrong."""
+        """Return title -> verdict. Other built-in kinds than workloads appear only if something is wrong."""
         rows = dict([*self._unapplied_objects(), *self._ended_jobs(), *self._dead_ends()])
         for node in self._unready_nodes():
             rows[title_of(node)] = Verdict(
                 Status.WAITING, condition(node, "Ready", "False").get("message", "not Ready")
             )
         hooks = []
-        for item, pods in self._workloads():
+        for item, pods in self.workloads():
             verdict = self._with_images(self._workload(item, pods), item, pods)
             if verdict.status is Status.READY and ADDON_LABEL not in item["metadata"].get("labels", {}):
                 verdict = verdict._replace(probe_wait=max(map(self._probe_wait, pods), default=0))
@@ -127,7 +142,38 @@ class Snapshot:
             )  # these may run in the middle of a step
             rows = {title: row for title, row in rows.items() if not re.fullmatch(scheduled, title)}
         rows.pop(f"DaemonSet kube-system/{PROBE}", None)  # it has pods only during an update
-        return rows
+        return rows | dict(self._custom_resources(rows))
+
+    def owner_of(self, item: Json) -> Json:
+        """Return the custom resource that owns an object, or {}."""
+        uid = workloads.custom_owner(item).get("uid")
+        return next((owner for owner in self.custom if owner["metadata"]["uid"] == uid), {}) if uid else {}
+
+    def definition_of(self, resource: Json) -> Json:
+        """Return the CustomResourceDefinition of an item of `custom`."""
+        return self._definitions[kinds.group_kind(resource)]
+
+    @cached_property
+    def _definitions(self) -> dict[tuple[str, str], Json]:
+        items = self.all("CustomResourceDefinition")
+        return {(item["spec"]["group"], item["spec"]["names"]["kind"]): item for item in items}
+
+    def _custom_resources(self, rows: Mapping[str, Verdict]) -> Iterator[tuple[str, Verdict]]:
+        """Yield the custom resources that report whether they are ready, or should. An owner stands for its parts."""
+        if self.unlisted:
+            yield "Custom resources", Verdict(Status.WAITING, f"cannot list them: {self.unlisted}")
+        parts = defaultdict(list)
+        for item, _ in self.workloads():
+            if title_of(item) in rows and rows[title_of(item)].status in (Status.FAILED, Status.UNTESTABLE):
+                parts[workloads.custom_owner(item).get("uid")].append(title_of(item))
+        for item in self.custom:
+            verdict = _readiness(item, self.definition_of(item))
+            if not verdict or self.owner_of(item) or "deletionTimestamp" in item["metadata"]:
+                continue
+            if verdict.status is Status.WAITING and (titles := parts[item["metadata"]["uid"]]):
+                worst = max(titles, key=lambda title: rows[title].severity)  # the lab may only lack a machine
+                verdict = Verdict(rows[worst].status, f"waits for {worst}", is_final=True)
+            yield kinds.title(item), verdict
 
     def absent_images(self, objects: Sequence[Json]) -> list[str]:
         """Return the images of these objects that the lab lacks."""
@@ -140,9 +186,9 @@ class Snapshot:
             admit: Returns a pod as the API server would create it now.
         """
         titles = self.verdicts().keys()
-        for item, pods in self._workloads():
+        for item, pods in self.workloads():
             for pod in pods[:1] if title_of(item) in titles else ():
-                added = _images(admit(pod)) - _images(pod)
+                added = images_of(admit(pod)) - images_of(pod)
                 if missing := [name for name in self._absent(added) if not self._excuse(name)]:
                     reason = f"new pods get the missing image {', '.join(missing)}"
                     yield title_of(item), Verdict(Status.FAILED, reason, missing)
@@ -150,7 +196,7 @@ class Snapshot:
     def strict_budgets(self, nodes: Collection[str]) -> list[str]:
         """Return the PodDisruptionBudgets that would hold a pod on these machines even if all replicas were ready."""
         titles = set()
-        for item, pods in self._workloads():
+        for item, pods in self.workloads():
             held = [pod for pod in pods if pod["spec"].get("nodeName") in nodes and item["kind"] != "DaemonSet"]
             for budget in self.all("PodDisruptionBudget", beside=item):
                 # A StatefulSet creates no further pod while one is pending, so the budget may expect too few.
@@ -161,10 +207,10 @@ class Snapshot:
                     titles.add(title_of(budget))
         return sorted(titles)
 
-    def all(self, *kinds: str, beside: Json | None = None) -> list[Json]:
+    def all(self, *names: str, beside: Json | None = None) -> list[Json]:
         """Return the objects of these kinds: all, or those in the namespace of another object."""
         namespace = beside and beside["metadata"]["namespace"]
-        items = (item for item in self.objects if item["kind"] in kinds)
+        items = (item for item in self.objects if item["kind"] in names)
         return [item for item in items if not namespace or item["metadata"]["namespace"] == namespace]
 
     def _events(self, field: str, value: str) -> list[Json]:
@@ -197,7 +243,7 @@ class Snapshot:
         for title, reason in refused.items():
             yield title, Verdict(Status.FAILED, f"cannot apply it: {reason}")
 
-    def _workloads(self) -> Iterator[tuple[Json, list[Json]]]:
+    def workloads(self) -> Iterator[tuple[Json, list[Json]]]:
         """Yield each workload with its pods. A pod that a custom controller or nobody owns is a workload itself."""
         owned = set()
         for item in self.all(*workloads.API_VERSIONS, "CronJob"):
@@ -385,7 +431,7 @@ class Snapshot:
         for source in pods or [item]:  # webhooks may replace the images of a template
             started = {container["name"] for container in container_statuses(source) if container.get("imageID")}
             specs = [*source["spec"].get("initContainers", ()), *source["spec"].get("containers", ())]
-            named = _images(source) - {spec["image"] for spec in specs if spec["name"] in started}
+            named = images_of(source) - {spec["image"] for spec in specs if spec["name"] in started}
             absent |= {image for image in named if source["spec"].get("nodeName") or not self._is_ignored(image)}
         names = self._absent(absent)
         has_crashed = verdict.status is Status.FAILED and verdict.log_path
@@ -425,6 +471,21 @@ def _mistake(reason: str) -> Verdict:
     return Verdict(Status.FAILED, reason, is_final=True)
 
 
+def _readiness(resource: Json, definition: Json) -> Verdict | None:
+    """Judge a custom resource by its condition Ready. If `kubectl get` shows that column, it needs a status."""
+    conditions = [entry for entry in kinds.values_at(resource, ("status", "conditions")) if isinstance(entry, dict)]
+    ready = next((entry for entry in conditions if entry.get("type") == "Ready"), {})
+    reason = workloads.objection(resource)
+    if ready.get("status") == "True" and not reason:
+        return Verdict(Status.READY)
+    if ready:
+        message = [str(ready["message"])] if ready.get("message") else []
+        return Verdict(Status.WAITING, ": ".join([reason or "its operator does not report it as ready", *message]))
+    columns = kinds.texts_at(definition, "spec", "versions", "additionalPrinterColumns", "name")
+    is_ignored = "ready" in map(str.lower, columns) and not resource.get("status")
+    return Verdict(Status.WAITING, "no operator has written its status") if is_ignored else None
+
+
 def _release(outcome: Json | None, hooks: dict[str, Verdict]) -> Verdict:
     """Judge an entry of agent/controller/charts/managed_releases.py. Helm would take minutes to give up on a hook."""
     if outcome is None:
@@ -437,7 +498,8 @@ def _release(outcome: Json | None, hooks: dict[str, Verdict]) -> Verdict:
     return Verdict(Status.FAILED, outcome["error"]) if outcome["error"] else Verdict(Status.WAITING, "Helm is running")
 
 
-def _images(item: Json) -> set[str]:
+def images_of(item: Json) -> set[str]:
+    """Return the images of the containers and volumes of a pod or workload."""
     return {image for image, _, is_in_pod in references(item["spec"]) if is_in_pod}
 
 

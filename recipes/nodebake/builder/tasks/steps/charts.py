@@ -7,7 +7,7 @@ from typing import Any
 
 from nodebake.builder import addons
 from nodebake.builder.addons import HELM
-from nodebake.builder.checks.objects import prerequisites
+from nodebake.builder.checks.objects import controller_images, prerequisites
 from nodebake.builder.checks.trial_install import api_server
 from nodebake.builder.checks.trial_install import charts as chart_checks
 from nodebake.builder.checks.trial_install.notes import Notes
@@ -26,11 +26,11 @@ from nodebake.builder.util import atomic
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
-_RECORD = ("charts", "images")
+_RECORDS = ("images", "crds", "controllers")
 
 
 class Charts(ClusterStep):
-    """Writes records of the images that the charts need, and of the objects in their crds/."""
+    """Writes records of the images that the charts need, of the objects in their crds/, and of the controllers."""
 
     uses_lock = True
 
@@ -45,7 +45,7 @@ class Charts(ClusterStep):
         return {**_inputs_of_checks(self.build), "base": [generations.since, generations.receipt_base]}
 
     def outputs(self, key: None) -> Sequence[Path]:
-        return [self.build.paths.record(*_RECORD), self.build.paths.record("charts", "crds")]
+        return [self.build.paths.record("charts", name) for name in _RECORDS]
 
     def is_intact(self, key: None) -> bool:
         build = self.build
@@ -63,7 +63,8 @@ class Charts(ClusterStep):
         notes.write(build.paths.check_notes, notes_key)
         for warning in earlier_forms.warnings(kept, generations):
             build.host.progress.warn(warning)
-        for record, content in zip(self.outputs(key), (examination.images, examination.crds), strict=True):
+        contents = (examination.images, examination.crds, examination.controllers)
+        for record, content in zip(self.outputs(key), contents, strict=True):
             atomic.write(record, json.dumps(content).encode())
             records.remember(record, self.build.record_digests)
 
@@ -79,6 +80,7 @@ def _inputs_of_checks(build: Build) -> Mapping[str, object]:
         "effects": [cluster.pod_network, cluster.storage_classes, cluster.has_os_image, cluster.pulled_registries],
         "backup": cluster.backup_target is not None,
         "acknowledged": cluster.acknowledged_warnings,
+        "rehearsed": build.host.choices.section(controller_images.SECTION),
         "entries": [[chart.ignored_images for chart in cluster.helm_charts], cluster.extra_objects],
         "images": images if cluster.helm_charts else [],  # they may include one that a chart looks up
         "charts": inputs.charts(build),
@@ -158,5 +160,10 @@ def _examine(build: Build, materials: chart_checks.Materials) -> chart_checks.Ex
 
 def images_of_charts(build: Build) -> dict[str, list[NamedImage]]:
     """Return NAMESPACE/NAME of each release -> the images that the step has found."""
-    releases = json.loads(build.record(*_RECORD).read_bytes()) if build.cluster.helm_charts else {}
+    releases = json.loads(build.record("charts", "images").read_bytes()) if build.cluster.helm_charts else {}
     return {title: [NamedImage(*row) for row in rows] for title, rows in releases.items()}
+
+
+def controllers_of(build: Build) -> list[str]:
+    """Return the names of the controllers that the step has found."""
+    return json.loads(build.record("charts", "controllers").read_bytes()) if needed_programs(build.cluster) else []

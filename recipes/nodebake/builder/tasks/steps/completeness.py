@@ -5,7 +5,7 @@ from functools import cache
 
 from nodebake.builder.artifacts import layers
 from nodebake.builder.checks import system_image
-from nodebake.builder.checks.objects import named_images
+from nodebake.builder.checks.objects import controller_images, named_images
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import Fetched
 from nodebake.builder.sources import records
@@ -13,7 +13,7 @@ from nodebake.builder.sources.components import load_components
 from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.debian.tools import Tools
 from nodebake.builder.sources.golang import native_arch
-from nodebake.builder.tasks.steps.charts import Charts, images_of_charts
+from nodebake.builder.tasks.steps.charts import Charts, controllers_of, images_of_charts
 from nodebake.builder.tasks.steps.operating_system import built_os
 from nodebake.builder.tasks.steps.step import ArchitectureStep, ClusterStep
 from nodebake.builder.util.warning_kinds import Kind
@@ -36,6 +36,9 @@ class ObjectsCheck(ClusterStep):
         paths = [build.record("images", arch) for arch in cluster.node_architectures]
         images = [image for path in paths for image in records.read_images(path)]
         for warning in named_images.check(cluster, images, of_charts=images_of_charts(build)):
+            build.host.progress.warn(warning)
+        provided = named_images.provided_by(images)
+        for warning in controller_images.incomplete(cluster, controllers_of(build), build.host.choices, provided):
             build.host.progress.warn(warning)
 
 

@@ -9,7 +9,6 @@ import pytest
 from nodebake.builder.checks.objects import effect
 from nodebake.builder.model.cluster import ManifestFile
 from tests.support import samples
-from tests.support.builder.build_host import FILE, Host
 
 CONTAINER = {"name": "app", "image": "example.internal/app:1"}
 
@@ -69,12 +68,6 @@ def administrator(kind: str, image: str) -> list[dict[str, Any]]:
     return [workload(kind, account="agent", containers=[{**CONTAINER, "image": image}]), binding]
 
 
-def operator(*arguments: str) -> list[dict[str, Any]]:
-    """Return a Deployment that may create DaemonSets."""
-    containers = [{**CONTAINER, "args": list(arguments)}]
-    return [workload("Deployment", account="agent", containers=containers), *controller("daemonsets", "create")]
-
-
 def warned(folder: Path, *listed: dict[str, Any], pod_network: str = "flannel", system: str = "debian") -> list[str]:
     """Return the warnings about objects, each in a line of its own, without the file's path."""
     file = folder / "extra.yaml"
@@ -103,14 +96,6 @@ def warned(folder: Path, *listed: dict[str, Any], pod_network: str = "flannel", 
             [claim(storageClassName="fast")],
             "PersistentVolumeClaim shop/x gets no volume: there is no storage class fast",
         ),
-        "operator": (operator(), "1: Deployment shop/x may start other pods, but names no related image"),
-        "operator with an unrelated argument": (operator("--init-image=busybox:1"), "may start other pods"),
-        "operator with a mirrored guess": (operator("--image=example.internal/library/busybox:1"), "may start other"),
-        "operator with an unrelated ConfigMap": (
-            [*operator(), make_object("ConfigMap", data={"image": "busybox:1"})],
-            "may start other pods",
-        ),
-        "operator with all permissions": (administrator("Deployment", "rancher/rancher:v2"), "may start other pods"),
         "NFS": (
             [{"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "x"}, "spec": NFS}],
             "1: PersistentVolume x needs mount.nfs on the machines",
@@ -140,13 +125,6 @@ def test_an_object_without_effect_gives_one_warning(
             make_object("NetworkPolicy", "crd.projectcalico.org/v1"),
             make_object("RoleBinding", "example.internal/v1"),
         ],
-        "operator that names an image": operator("--agent-image=example.internal/agent:1"),
-        "operator with images in a ConfigMap": [
-            *operator(),
-            make_object("ConfigMap", data={"image": "example.internal/agent:1"}),
-        ],
-        "Flux": administrator("Deployment", "ghcr.io/fluxcd/helm-controller:v1"),
-        "mirrored Argo CD": administrator("StatefulSet", "example.internal/argocd:v3"),
         "volume by name": [claim(volumeName="data")],
         "load balancer": [BALANCED, *controller("services/status", "patch")],
         "storage class of the cluster file": [claim(storageClassName="local")],
@@ -190,14 +168,6 @@ def test_multus_is_accepted_beside_flannel_if_it_renews_its_token(tmp_path: Path
     arguments = f"--cleanup-config-on-exit{value}".split()
     pod["containers"] = [{**pod["containers"][0], "command": ["/thin_entrypoint"], "args": arguments}]
     assert ["never renews its token" in warning for warning in warned(tmp_path, multus)] == ([] if renews else [True])
-
-
-def test_an_operator_from_a_registry_of_the_cluster_can_pull_its_other_images(tmp_path: Path) -> None:
-    host = Host(tmp_path)
-    host.file("operator.yaml", "\n---\n".join(map(json.dumps, operator())))
-    registries = "registries: [{host: example.internal, machinesPull: all}]"
-    file = host.file("ha.yaml", f"{FILE}extraObjects: [operator.yaml]\n{registries}\n")
-    assert effect.warnings(host.create_build(file).cluster) == []
 
 
 def test_a_second_pod_network_is_noticed_by_its_configuration(tmp_path: Path) -> None:
