@@ -16,14 +16,17 @@ import yaml
 
 from nodebake.builder import addons
 from nodebake.builder.artifacts.node import any_images
+from nodebake.builder.checks.objects import controller_images
 from nodebake.builder.checks.trial_install import api_server, installation
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.formats import helm
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.render import objects
+from nodebake.builder.site import lock_file
 from nodebake.builder.util.errors import BakeError
 from tests.conftest import copy_project
 from tests.support import samples, upstream
+from tests.support.applications import controllers
 from tests.support.applications.chart_site import (
     ADMISSION,
     ENFORCE,
@@ -384,14 +387,34 @@ def test_a_server_that_cannot_start_fails_the_check(tmp_path: Path) -> None:
         Site(tmp_path, tmp_path).check()
 
 
+def test_a_controller_is_unproven_until_this_version_of_its_chart_is_rehearsed(site: Site) -> None:
+    settings = "data: {limiterImage: 'team/limiter:1.0', scanner.repository: team/scanner, scanner.tag: 0.9.1}"
+    operator = [controllers.deployment(), *controllers.rights("deployments.apps", "create")]
+    templates = [json.dumps(part).replace("shop", "app") for part in operator]
+    templates += [item("ServiceAccount", "operator"), item("ConfigMap", "settings", settings)]
+    archive = site.chart("r", *templates)
+    result = site.check()
+    assert "docker.io/team/scanner:0.9.1" in images_of(result, "r")
+    [name] = result.controllers
+    assert f"unknown-images:{name}" in [warning.name for warning in result.warnings]
+    lock_file.beside(site.folder / "c.yaml").remember(controller_images.SECTION, name, [])
+    assert "unknown-images" not in [warning.kind for warning in site.check().warnings]
+    package(archive, *templates, version="1.0.1")
+    assert "unknown-images:Deployment/app/operator@1.0.1+1.0" in [warning.name for warning in site.check().warnings]
+
+
 UPSTREAM = {  # chart -> the number of its images, one of them, and the kinds of its warnings
-    "cert-manager-v1.11.5": (5, "quay.io/jetstack/cert-manager-ctl:v1.11.5", []),  # of a hook
-    "gpu-operator-26.7.0": (8, "nvcr.io/nvidia/k8s/container-toolkit:v1.20.0", ["pod-security"]),
-    "kube-prometheus-stack-88.5.3": (8, "quay.io/prometheus/alertmanager:v0.34.0", ["pod-security"]),
-    "longhorn-1.6.0": (13, "docker.io/longhornio/csi-attacher:v4.4.2", ["pod-security"]),
+    "cert-manager-v1.11.5": (5, "quay.io/jetstack/cert-manager-ctl:v1.11.5", ["unknown-images"]),  # of a hook
+    "gpu-operator-26.7.0": (8, "nvcr.io/nvidia/k8s/container-toolkit:v1.20.0", ["pod-security", "unknown-images"]),
+    "kube-prometheus-stack-88.5.3": (8, "quay.io/prometheus/alertmanager:v0.34.0", ["pod-security", "unknown-images"]),
+    "longhorn-1.6.0": (
+        13,
+        "docker.io/longhornio/csi-attacher:v4.4.2",
+        ["pod-security", "unknown-images", "unknown-images"],
+    ),
     "metallb-0.16.1": (4, "quay.io/frrouting/frr:10.4.3", ["pod-security"] * 3),
     "podinfo-6.9.2": (1, "ghcr.io/stefanprodan/podinfo:6.9.2", []),  # without the images of its tests
-    "rook-ceph-1.20.6": (9, "quay.io/cephcsi/cephcsi:v3.17.0", ["unknown-images"]),
+    "rook-ceph-1.20.6": (9, "quay.io/cephcsi/cephcsi:v3.17.0", ["unknown-images"] * 2),
     "tigera-operator-v3.31.7": (
         1,
         "quay.io/tigera/operator:v1.40.15",

@@ -213,6 +213,7 @@ def test_a_rehearsal_finds_what_the_build_cannot(site: BuildHost, disks: list[st
         "Deployment default/meshed": "failed",
         "Deployment default/trainer": "not testable",
         "Helm release default/online": "failed",
+        "Images of Deployment default/prometheus-operator": "not testable",
         "Job default/plugins": "failed",
         "Job default/vanishing": "failed",
         "StatefulSet default/alertmanager-sample": "failed",
@@ -346,4 +347,7 @@ def test_a_built_site_rehearses_offline_and_stays_unchanged(site: BuildHost) -> 
     assert re.search("restarts.* kubelet", done.stderr)
     for row in ("ready +ready +ready +Deployment default/prometheus-operator", "- +ready +- +DaemonSet shop/web"):
         assert re.search(row, done.stdout)
-    assert re.search(r"- +ready +ready +nodebake update\n\n\d+ ready, 0 failed, 0 of \d+ not tested.\n$", done.stdout)
+    assert re.search("- +ready +ready +nodebake update", done.stdout)
+    assert re.search(
+        r"0 failed, 3 of \d+ not tested: Images of Deployment default/prometheus-operator.\n$", done.stdout
+    )

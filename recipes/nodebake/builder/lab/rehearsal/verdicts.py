@@ -482,7 +482,7 @@ def _readiness(resource: Json, definition: Json) -> Verdict | None:
         message = [str(ready["message"])] if ready.get("message") else []
         return Verdict(Status.WAITING, ": ".join([reason or "its operator does not report it as ready", *message]))
     columns = kinds.texts_at(definition, "spec", "versions", "additionalPrinterColumns", "name")
-    is_ignored = "ready" in map(str.lower, columns) and not resource.get("status")
+    is_ignored = "ready" in map(str.lower, columns) and "status" not in resource
     return Verdict(Status.WAITING, "no operator has written its status") if is_ignored else None
 
 
