@@ -439,7 +439,9 @@ def test_upstream_charts_pass(chart: str, site: Site) -> None:
     count, image, warnings = UPSTREAM[chart]
     assert len(result.crds["app/r"]) == {"gpu": 8, "kube": 10, "tigera": 32}.get(chart.partition("-")[0], 0)
     assert image in images_of(result, "r") and len(images_of(result, "r")) == count
-    assert [warning.name.partition(":")[0] for warning in result.warnings] == warnings
+    kinds = [warning.name.partition(":")[0] for warning in result.warnings]
+    assert [kind for kind in kinds if kind != "no-backup-target"] == warnings
+    assert ("no-backup-target" in kinds) == chart.startswith(("kube-prometheus", "longhorn", "rook", "tigera"))
     if "gpu" in chart:
         listing = result.describe_images()
         assert "container-toolkit:v1.20.0 (guess) in ClusterPolicy.nvidia.com cluster-policy: spec.toolkit" in listing

@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from nodebake.builder.addons.storage.objects import STORAGE_CLASS
-from nodebake.builder.checks.objects import workload_claims
+from nodebake.builder.checks.objects import controllers, effect, workload_claims
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render import kinds, operator_objects
@@ -14,10 +14,14 @@ from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol.backups import claims
 
 _DEFAULT_CLASS = "storageclass.kubernetes.io/is-default-class"
+_CLAIM_SOURCES = {"persistentvolumeclaims": "", "statefulsets": "apps"}  # resource -> API group
+_SET_A_TARGET = "Set kubernetes.etcd.backupTarget (recipes/docs/back-up.md)"
 
 
 def warnings(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWarning]:
     """Return a warning for each claim that no backup covers, unless the claim opts out.
+
+    A controller that may create claims counts as a claim.
 
     Args:
         cluster: The cluster with its extraObjects, which the API server has accepted.
@@ -44,15 +48,35 @@ def warnings(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWa
                 uncovered[claims.name_of(claim)] = manifest.where, coverage.reason
     if cluster.backup_target is None:
         kind = Kind.NO_BACKUP_TARGET
-        remedy = "Set kubernetes.etcd.backupTarget (recipes/docs/back-up.md)"
+        remedy = _SET_A_TARGET
     else:
         kind = Kind.UNPROTECTED_CLAIM
         remedy = f"Annotate its pod with {claims.COMMAND} and {claims.PATH}"
     opt_out = f'If the data is disposable, annotate the claim with {claims.ENABLED}: "false"'
-    return [
+    of_claims = [
         BakeWarning(kind, f"{where}: no backup covers the claim {name}: {reason}. {remedy}. {opt_out}", name)
         for name, (where, reason) in uncovered.items()
     ]
+    return of_claims + effect.as_warnings(cluster, _controller_problems(cluster, manifests))
+
+
+def _controller_problems(cluster: Cluster, manifests: Sequence[Manifest]) -> list[effect.Problem]:
+    """Return the controllers whose claims may get no backup. The build cannot know which class a controller chooses."""
+    objects = [manifest.content for manifest in manifests]
+    classes = [item["metadata"]["name"] for item in objects if item["kind"] == "StorageClass"]
+    remote = [name for name in classes if not _is_local(cluster, {"spec": {"storageClassName": name}}, objects)]
+    if cluster.backup_target is None:
+        kind = Kind.NO_BACKUP_TARGET
+        reason = "the cluster has no backup target"
+        remedy = _SET_A_TARGET
+    elif remote or not (classes or cluster.local_storage or cluster.storage_classes):
+        kind = Kind.UNPROTECTED_CLAIM
+        reason = f"the storage class {remote[0]} is not local" if remote else "the cluster has no local storage class"
+        remedy = f"Give its claims a local class, or its pods {claims.COMMAND}, and then acknowledge this warning"
+    else:
+        return []
+    problem = f"may create claims that no backup covers: {reason}"
+    return [(item, kind, problem, remedy) for item in controllers.that_may_create(manifests, _CLAIM_SOURCES)]
 
 
 def _is_local(cluster: Cluster, claim: Object, objects: Sequence[Object]) -> bool:

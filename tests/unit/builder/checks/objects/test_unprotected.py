@@ -82,3 +82,27 @@ def test_an_uncovered_claim_is_named(objects: list[Json], name: str) -> None:
     warnings = warned(objects)
     assert list(warnings) == [f"unprotected-claim:{name}"]
     assert warnings[f"unprotected-claim:{name}"].startswith(f"the chart: no backup covers the claim {name}: the volume")
+
+
+def controller(group: str, plural: str, verb: str = "create") -> list[Json]:
+    rbac = "rbac.authorization.k8s.io/v1"
+    rules = [{"apiGroups": [group], "resources": [plural], "verbs": [verb]}]
+    subjects = [{"kind": "ServiceAccount", "name": "default", "namespace": "default"}]
+    binding = resource(rbac, "ClusterRoleBinding", "operator", roleRef={"name": "operator"}, subjects=subjects)
+    return [resource(rbac, "ClusterRole", "operator", rules=rules), binding, workload("Deployment", None)]
+
+
+@pytest.mark.parametrize("right", [("", "persistentvolumeclaims"), ("apps", "statefulsets"), ("*", "*", "*")])
+def test_a_controller_that_may_create_claims_counts_as_a_claim(right: tuple[str, ...]) -> None:
+    objects = controller(*right)
+    assert list(warned(objects, None)) == ["no-backup-target:Deployment/default/db"]
+    assert warned(objects) == {}
+    assert "ceph is not local" in warned([*objects, DEFAULT_CLASS])["unprotected-claim:Deployment/default/db"]
+    without_storage = samples.ha(backup_target=TARGET, local_storage=None)
+    [warning] = unprotected.warnings(without_storage, [Manifest(item, "the chart") for item in objects])
+    assert warning.stops and "no local storage class" in warning.text
+
+
+@pytest.mark.parametrize("right", [("", "persistentvolumeclaims", "update"), ("apps", "deployments")])
+def test_other_controllers_need_no_backup(right: tuple[str, ...]) -> None:
+    assert warned(controller(*right), None) == {}
