@@ -67,7 +67,9 @@ def task__store() -> Task:
 def task__stops() -> Task:
     """stop at a loss, a leak or a certain failure that acknowledgedWarnings does not name"""
     checks = [f"charts:{charts.name(key)}" for key in charts.keys()]  # noqa: SIM118 - not a dictionary
-    return {"actions": [action(check_stops, build)], "task_dep": ["_store", *checks], "uptodate": [False]}
+    to_install = [] if is_update() else machines("node", "disk", needed_by=["lab"])
+    check = action(check_stops, build, build.cluster.nodes if to_install is None else to_install)
+    return {"actions": [check], "task_dep": ["_store", *checks], "uptodate": [False]}
 
 
 def task__debian() -> Task:

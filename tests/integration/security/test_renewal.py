@@ -46,7 +46,7 @@ def node_file_digests(host: BuildHost) -> dict[str, str]:
 def test_only_an_update_renews_and_diff_predicts_it(rebaking: Project) -> None:
     host = BuildHost(rebaking, "ha")
     clock = shifted_clock(SHIFT)
-    assert "Renewed" not in host.doit("update")
+    assert "Renewed" not in host.doit("update", "since=1")
     first_bundle = node_file_digests(host)
     old_admin = admin_certificate(host)
     files = site_files(host)

@@ -38,7 +38,7 @@ def replace_two_disks_after_install_by(operator: Operator) -> None:
     checks.apply(lab, *workload.web())
     file = lab.cluster.file
     edit(file, f"media: {{installBy: {date.today() - timedelta(days=2)}}}")
-    assert "installBy has passed" in operator.project.doit(f"cluster={file}").stdout
+    assert "installBy has passed" in operator.project.doit(f"cluster={file}", "since=1").stdout
     checks.wait_pods(lab, "app=web", 1)
     containers = checks.web_containers(lab)
     lost = ("etcd-1", "etcd-2")

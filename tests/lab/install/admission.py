@@ -17,7 +17,7 @@ def build_expired_iso(operator: Operator, name: str) -> Path:
     lab = operator.lab
     file = lab.cluster.file
     file.write_text(merged(file.read_text(), f"media: {{installBy: {date.today() - timedelta(days=2)}}}"))
-    operator.project.doit(f"cluster={file}")
+    operator.project.doit(f"cluster={file}", "since=1")
     return shutil.copyfile(lab.build / "seeds" / f"{name}.iso", lab.folder / f"expired-{name}.iso")
 
 

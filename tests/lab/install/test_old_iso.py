@@ -31,9 +31,9 @@ def test_a_server_from_an_expired_iso_is_current_before_its_node_appears(bake: B
     old_accounts = access() + access().splitlines()[-1].replace(f"name: {USER}", f"name: {LEAVER}")
     old_version = f"kubernetes: {{version: {imitate_previous_patch(bake.project)}}}"
     expired = f"media: {{installBy: {date.today() - timedelta(days=2)}}}"
-    for name, lines in ((CONTROL_PLANE, []), (WORKER, [expired])):
+    for name, lines, options in ((CONTROL_PLANE, [], []), (WORKER, [expired], ["since=1"])):
         bake.write(CLUSTER, old_accounts, old_version, *lines)
-        bake.run(CLUSTER)
+        bake.run(CLUSTER, *options)
         shutil.copyfile(seeds / f"{name}.iso", tmp_path / f"{name}.iso")
     bake.write(CLUSTER, expired, "operatingSystem: {extraPackages: [tree]}")
     bake.run(CLUSTER, "update")

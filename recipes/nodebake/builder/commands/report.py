@@ -20,6 +20,7 @@ from nodebake.builder.site import (
     bundle_route,
     certificate_dates,
     disk_space,
+    expired_media,
     handover,
     iso_renewal,
     receipts,
@@ -48,6 +49,7 @@ def summary(build: Build, nodes: Sequence[Node]) -> str:
         sizes = _size(build.paths.tarball(node)), _size(build.paths.seed(node))
         return node.name, node.role, str(node.address), node.media, *sizes, _first_expiry(build, node)
 
+    is_new = build.ownership.history().newest.number == 1 and not expired_media.machines(build, build.cluster.nodes)
     head = ("MACHINE", "ROLE", "ADDRESS", "MEDIA", "TARBALL", "SEED", "RENEW BY")
     lines = [
         "",
@@ -60,7 +62,7 @@ def summary(build: Build, nodes: Sequence[Node]) -> str:
         *_certificate_dates(build),
         _signing_key(build),
         "",
-        *(_first_steps(build) if build.ownership.history().newest.number == 1 else _next_steps(build)),
+        *(_first_steps(build) if is_new else _next_steps(build)),
     ]
     return "\n".join(lines)
 
@@ -547,14 +549,18 @@ def _next_steps(build: Build) -> list[str]:
     number = build.ownership.history().newest.number
     guide = with_installed_paths("recipes/docs/install.md")
     install = f"give each machine its ISO from {_short(build.paths.seeds)} ({guide})."
+    installation = f"Next: {install}" if number == 1 else f"For an installation, {install}"
+    if expired := expired_media.machines(build, build.cluster.nodes):
+        guide = with_installed_paths("recipes/docs/replace-a-machine.md")
+        installation = f"The ISOs of {abbreviate(expired)} have expired, and install no new cluster ({guide})."
     if number == 1:
-        return [f"Next: {install}"]
+        return [installation]
     bundles = (build.paths.update(number, is_complete=is_complete) for is_complete in (False, True))
     bundle = next((path for path in bundles if build.paths.listed(path) in handover.current_files(build)), None)
     step = "doit update"
     if bundle:
         step = f"carry {_short(bundle.parent)} there, and run kubectl nodebake update {bundle.name}"
-    return [f"Next, for a running cluster: {step}", f"For an installation, {install}"]
+    return [f"Next, for a running cluster: {step}", installation]
 
 
 def _first_steps(build: Build) -> list[str]:

@@ -2,15 +2,13 @@
 
 import os
 from contextlib import ExitStack
-from datetime import datetime
 from pathlib import Path
 
 from nodebake.builder.checks import advisories, endorsements
-from nodebake.builder.site import history, receipts, secret_files, site_version
+from nodebake.builder.site import expired_media, history, receipts, secret_files, site_version
 from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.steps.admin import admin_files
 from nodebake.builder.util.locks import locked
-from nodebake.builder.util.progress import abbreviate
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
@@ -72,18 +70,4 @@ def _warnings(build: Build) -> list[BakeWarning]:
     warnings += advisories.warnings(build.cluster)
     warnings += endorsements.check(build.cluster, build.newest_secrets)
     warnings += secret_files.warnings(build, may_download=True)
-    return warnings + _deadline_warnings(build)
-
-
-def _deadline_warnings(build: Build) -> list[BakeWarning]:
-    """Warn if installBy has passed for any machine."""
-    expired = [node.name for node in build.cluster.nodes if build.secrets.life(node.name).install_by <= build.now]
-    if not expired:
-        return []
-    has_date = isinstance(build.cluster.install_by, datetime)
-    remedy = "write a later media.installBy in the cluster file" if has_date else "run doit rekey NODE ..."
-    text = (
-        f"installBy has passed for {abbreviate(expired)}. Their artifacts can renew running machines and repair "
-        f"control planes. Workers join only after `nodebake admit`. For a load balancer or a new cluster, {remedy}"
-    )
-    return [BakeWarning(Kind.INSTALL_BY_PASSED, text)]
+    return warnings + expired_media.warnings(build)

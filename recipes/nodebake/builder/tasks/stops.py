@@ -2,11 +2,11 @@
 
 import json
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
-from nodebake.builder.model.cluster import Cluster
-from nodebake.builder.site import history
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.site import expired_media, history
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.installation import with_installed_paths
@@ -22,13 +22,17 @@ def first_task(requested: Iterable[str]) -> str:
     return "_store" if {name.partition(":")[0] for name in requested} <= _EXEMPT else "_stops"
 
 
-def check_stops(build: Build) -> None:
-    """Raise BakeErrors with all stops. The checks of the site's files, objects and charts must have run before."""
+def check_stops(build: Build, to_install: Sequence[Node] = ()) -> None:
+    """Raise BakeErrors with all stops. The checks of the site's files, objects and charts must have run before.
+
+    Args:
+        to_install: The machines whose installation media were requested.
+    """
     if build.scratch:  # a rehearsal harms nothing, and its earlier state cannot be edited
         return
     log = build.host.progress.warning_log
     log.acknowledged_names = [*log.acknowledged_names, *_accepted_upgrades(build)]
-    if errors := as_errors(build.cluster, log.stops()):
+    if errors := as_errors(build.cluster, log.stops()) + expired_media.errors(build, to_install):
         raise BakeErrors(errors)
 
 
