@@ -450,6 +450,7 @@ An etcd member has no data:
 A reinstalled site starts without its data:
   - lab/updates/test_year.py::test_a_site_with_a_database_goes_through_a_year
   - integration/backup/test_first_start.py::test_earlier_backups_keep_the_applications_back_until_the_operator_starts_over
+  - integration/backup/test_first_start.py::test_only_pods_with_claims_wait_for_a_silent_target_and_they_start_when_it_answers
   - integration/backup/test_first_start.py::test_a_workers_disk_keeps_the_applications_back_without_a_target
   - integration/backup/test_first_start.py::test_an_empty_target_lets_the_applications_start_and_a_running_cluster_never_waits
 

@@ -15,14 +15,14 @@ import pytest
 
 from nodebake.agent.cli import start_over as command
 from nodebake.agent.controller import inventory, inventory_configmap
-from nodebake.agent.controller.apply import first_start
+from nodebake.agent.controller.apply import claim_gate, first_start
 from nodebake.agent.controller.apply.applier import CONTROLLER_USER
 from nodebake.agent.etcd import backups, uploads
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.identity import identity
 from nodebake.agent.host.system import System
 from nodebake.agent.kube import masters
-from nodebake.agent.kube.client import Api
+from nodebake.agent.kube.client import MERGE, Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity, issue
 from nodebake.agent.status import cluster_objects
 from nodebake.agent.status.earlier_installation import Reporter
@@ -41,6 +41,8 @@ pytestmark = [pytest.mark.built, pytest.mark.needs("root")]
 APPLICATION = "/api/v1/namespaces/default/configmaps/shop"
 ADDON = "/apis/apps/v1/namespaces/kube-system/deployments/coredns"
 UPDATE = Mock(is_reboot=False)
+CLAIMS = "/api/v1/namespaces/default/persistentvolumeclaims"
+PODS = "/api/v1/namespaces/default/pods"
 RBAC = "/apis/rbac.authorization.k8s.io/v1"
 
 
@@ -93,13 +95,25 @@ class Site:
         finally:
             subprocess.run(["umount", self.disk], check=True)
 
-    def waits_because(self, text: str) -> None:
+    def reports(self, text: str) -> None:
         eventually(lambda: text in cluster_objects.waiting(self.plane), f"the controller reports {text}", 60)
+
+    def lose_patience(self) -> None:
+        """Write the record with which the controller goes on after five minutes."""
+        self.reports("has checked the backup target")
+        while (record := self.stand.record()).withholds:
+            inventory_configmap.put(self.stand.control_plane, first_start._released(record))
+        self.reports("pods with claims wait until the backup target answers")
+        eventually(lambda: bool(self.stand.found(APPLICATION)), "the application is applied", 60)
+
+    def waits_because(self, text: str) -> None:
+        self.reports(text)
         assert self.stand.found(ADDON) and not self.stand.found(APPLICATION)
 
     def starts(self) -> None:
         eventually(lambda: bool(self.stand.found(APPLICATION)), "the application is applied", 60)
         eventually(lambda: self.stand.report().get("waiting") == "", "the controller reports no wait", 60)
+        assert not claim_gate.is_closed(self.stand.admin)
 
 
 def look(system: System) -> None:
@@ -118,6 +132,7 @@ def site(started: tuple[Stand, dict[str, str]], tmp_path: Path, monkeypatch: pyt
     """The cluster looks new: it has no records, no application, and no permission for the controller."""
     stand, programs = started
     stand.clean()
+    claim_gate.remove(stand.admin)
     stand.remove(APPLICATION)
     stand.remove(f"{RBAC}/namespaces/kube-system/rolebindings/{CONTROLLER_USER}")
     report = stand.folder / "runtime-control-1/status.json"
@@ -171,7 +186,7 @@ def test_an_empty_target_lets_the_applications_start_and_a_running_cluster_never
     site.stand.admin.call("DELETE", "/api/v1/nodes/only")
     with site.stand.daemon(artifact):
         site.stand.applied(1)
-        assert not site.stand.record().withholds
+        assert not site.stand.record().withholds and not claim_gate.is_closed(site.stand.admin)
 
 
 def test_a_workers_disk_keeps_the_applications_back_without_a_target(site: Site) -> None:
@@ -203,3 +218,77 @@ def test_only_a_place_to_look_delays_a_first_installation_and_only_for_the_state
     found = replace(record, earlier="the backup target has the backups")
     assert gate.review(site.stand.admin, desired.inventory, found)[0] == found
     assert not gate.review(site.stand.admin, desired.inventory, record)[0].withholds
+
+
+def create_pods(api: Api) -> None:
+    """Create a pod without a claim, one with a claim that names its volume, and one whose claim needs a provisioner."""
+    size = {"storage": "1Gi"}
+    spec = {"accessModes": ["ReadWriteOnce"], "storageClassName": ""}
+    volume = {"metadata": {"name": "disk"}, "spec": {**spec, "capacity": size, "hostPath": {"path": "/srv"}}}
+    api.call("POST", "/api/v1/persistentvolumes", volume)
+    late = {"metadata": {"name": "late"}, "provisioner": "test/late", "volumeBindingMode": "WaitForFirstConsumer"}
+    api.call("POST", "/apis/storage.k8s.io/v1/storageclasses", late)
+    claims = {"static": {"volumeName": "disk"}, "provisioned": {"storageClassName": "late"}}
+    for name, keys in claims.items():
+        api.call("POST", CLAIMS, {"metadata": {"name": name}, "spec": spec | keys | {"resources": {"requests": size}}})
+    for name in ("stateless", *claims):
+        volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": name}}] if name in claims else []
+        container = {"name": "main", "image": "main"}
+        pod = {"containers": [container], "volumes": volumes, "tolerations": [{"operator": "Exists"}]}
+        api.call("POST", PODS, {"metadata": {"name": name}, "spec": pod})
+
+
+@pytest.mark.long
+def test_only_pods_with_claims_wait_for_a_silent_target_and_they_start_when_it_answers(site: Site) -> None:
+    def has_node(pod: str) -> bool:
+        return "nodeName" in api.call("GET", f"{PODS}/{pod}")["spec"]
+
+    def is_provisioned() -> bool:
+        return "selected-node" in str(api.call("GET", f"{CLAIMS}/provisioned")["metadata"].get("annotations"))
+
+    def events() -> str:
+        return str(api.call("GET", "/api/v1/namespaces/default/events"))
+
+    api = site.stand.admin
+    api.call("PATCH", "/api/v1/nodes/only/status", {"status": {"allocatable": {"pods": "9"}}}, kind=MERGE)
+    controllers = "--controllers=persistentvolume-binder-controller,serviceaccount-controller"
+    with (
+        site.stand.daemon(site.artifact(has_target=True)),
+        site.stand.machine.running("kube-controller-manager.service", controllers, "--leader-elect=false") as manager,
+        site.stand.machine.running("kube-scheduler.service", "--leader-elect=false"),
+    ):
+        site.lose_patience()
+        look(site.plane)
+        eventually(lambda: bool(site.stand.found("/api/v1/namespaces/default/serviceaccounts/default")), "account", 90)
+        create_pods(api)
+        eventually(lambda: has_node("stateless"), "the pod without a claim has a node", 90)
+        eventually(lambda: "the backup target may have" in events(), "an Event says why a pod waits", 60)
+        eventually(lambda: "the backup target may have" in manager.said, "the binding was refused", 60)
+        assert not has_node("static") and not has_node("provisioned") and not is_provisioned()
+        with pytest.raises(ApiError, match="the backup target may have"):  # for a pod that needs no scheduler
+            api.call("PATCH", f"{CLAIMS}/static/status", {"status": {"phase": "Bound"}}, kind=MERGE)
+
+        with site.mounted():
+            look(site.plane)
+        site.starts()
+        eventually(lambda: has_node("static") and is_provisioned(), "the claims go on", 90)
+
+
+def test_claims_keep_waiting_if_a_late_target_has_backups_until_one_command(site: Site) -> None:
+    with site.stand.daemon(site.artifact(has_target=True)):
+        site.lose_patience()
+        with site.mounted("another"):
+            look(site.plane)
+        site.reports("no pod with a claim starts, because the backup target has the backups")
+        assert claim_gate.is_closed(site.stand.admin)
+        command.start_over(keep_backups=True, yes=True)
+        site.starts()
+
+
+def test_claims_wait_even_if_the_build_has_no_application(site: Site) -> None:
+    artifact = site.stand.artifact(1)
+    (artifact / "rclone.conf").touch()
+    with site.stand.daemon(artifact):
+        site.reports("pods with claims wait")
+        command.start_over(keep_backups=True, yes=True)
+        eventually(lambda: site.stand.report().get("waiting") == "", "the controller reports no wait", 60)

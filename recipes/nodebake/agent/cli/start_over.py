@@ -31,13 +31,11 @@ def start_over(*, keep_backups: bool = False, yes: bool) -> None:
     if identity.identity(system).role != "control-plane":
         raise UsageError("this machine is not a control plane", "Run this command on a control plane")
     from ..backup_store import session
-    from ..controller import inventory_configmap  # only control planes have `cryptography`
-    from ..controller.apply import first_start
+    from ..controller.apply import first_start  # only control planes have `cryptography`
     from ..kube import masters
 
     with masters.connect(system, _USER) as api:
-        record = inventory_configmap.get(api)
-    is_waiting = bool(record and record.withholds)
+        is_waiting = first_start.is_waiting(api)
     has_target = bool(backup_target.settings(system).sections())
     renames = has_target and not keep_backups
     if not (is_waiting or renames):

@@ -158,7 +158,10 @@ class Applier:
         self._backoff.extend(inventory_configmap.NAME)
         with self._config.connect(self._masters, _TIMEOUT_S) as api:
             # An administrator may have deleted the record of a running cluster, which has the roles and other records.
-            withholds = not is_authorized and self._first_start.must_look(desired) and not _has_objects(api)
+            is_new = not (is_authorized or _has_objects(api) or inventory_configmap.get(api))
+            if is_new:
+                self._first_start.close_gate(api)
+            withholds = is_new and self._first_start.must_look(desired)
             record = self._publish_inventory(api, desired.inventory, withholds=withholds)
             if not is_authorized:
                 self._grant_permissions(api, desired)
@@ -170,13 +173,13 @@ class Applier:
             plan, delay = self._apply_due(self._api, masters, local, record)
             if not delay:
                 return 1.0
-            reviewed, waiting = self._first_start.review(self._api, local.inventory, record)
+            reviewed, waiting = self._first_start.review(masters, local.inventory, record)
             if reviewed != record:
                 inventory_configmap.put(masters, reviewed)
                 return 0.0
         pending = self._pending_removals(record)
         self._report(replace(compare(local.inventory, record, plan), waiting=waiting), pending)
-        if record.withholds and not record.earlier:
+        if waiting and not record.earlier:
             delay = min(delay, _LOOK_S)
         if plan.target.sequence and not plan.target.is_finished:
             delay = min(delay, _PLAN_S)
