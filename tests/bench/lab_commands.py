@@ -21,7 +21,7 @@ name: site
 machineNetwork: {subnet: 192.168.10.0/24}
 images: [busybox.tar]
 extraObjects: [motd.yaml]
-kubernetes: {etcd: {backupTarget: {path: /mnt/backups}}}
+kubernetes: {etcd: {backupTarget: {disk: LABEL=backups}}}
 nodes:
   - {name: only, role: control-plane, address: 192.168.10.11, mac: "52:54:00:00:10:0b"}
 """

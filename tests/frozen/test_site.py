@@ -23,6 +23,7 @@ from tests.frozen.samples import CLUSTER, Sample
 from tests.lab.harness import workload
 from tests.support.applications.charts import publish_helm
 from tests.support.builder.build_host import Host
+from tests.support.builder.cluster_files import edit
 from tests.support.builder.doit_runs import BuildHost, last_bundle
 
 LATER = datetime(2060, 1, 1, tzinfo=UTC)  # the ISOs have expired, but not the certificates
@@ -88,6 +89,7 @@ def test_the_frozen_control_plane_opens_the_next_update(sample: Sample) -> None:
     shutil.copytree(sample.unpack("site") / "plain", host.project.clusters, dirs_exist_ok=True)
     add_image(host.project.clusters)
     (host.project.clusters / "values.yaml").write_text("message: next\n")
+    edit(host.project.clusters / f"{CLUSTER}.yaml", "acknowledgedWarnings: [unmounted-backup-target]")
     host.project.remember(CLUSTER)  # Debian's mirrors drop the versions that the sample has locked
     mirror = sample.folder / "mirror"
     publish_helm(host.project, mirror)

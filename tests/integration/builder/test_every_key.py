@@ -69,6 +69,8 @@ VALUES: dict[str, Any] = {
     "auditPolicy": {"rules": [{"level": "Metadata"}]},
     "authentication": {"jwt": [JWT]},
     "backupInterval": "15m",
+    "backupTarget.disk": "LABEL=backups",
+    "backupTarget.nfs": "192.168.10.2:/backups",
     "backupTarget.path": "/mnt/backups",
     "backupTarget.region": "other",
     "backupTarget.url": "https://192.168.10.2/other",

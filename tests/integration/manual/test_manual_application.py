@@ -22,7 +22,7 @@ from tests.support.manual import runbook
 
 EXAMPLE = "example-a-web-service-with-a-database"
 KEYS, VALUES, DATABASE = map(dedent, re.findall(r"(?s)```yaml\n(.*?) *```", runbook.section(EXAMPLE)))
-TARGET = "kubernetes: {etcd: {backupTarget: {path: /mnt/backups}}}\n"
+TARGET = "kubernetes: {etcd: {backupTarget: {disk: LABEL=backups}}}\n"
 
 
 @pytest.fixture

@@ -70,7 +70,8 @@ def set_up_target(site: Site, lines: Sequence[str], *others: Procedure) -> None:
 def set_up_disk(site: Site, *others: Procedure) -> None:
     """Give the only machine a backup disk."""
     attach_disk(site)
-    set_up_target(site, [f"kubernetes: {{etcd: {{backupTarget: {{path: {MOUNT_POINT}}}}}}}"], *others)
+    target = f"kubernetes: {{etcd: {{backupTarget: {{path: {MOUNT_POINT}}}}}}}"
+    set_up_target(site, [target, "acknowledgedWarnings: [unmounted-backup-target]"], *others)
 
 
 def attach_disk(site: Site) -> None:

@@ -4,6 +4,7 @@ name: frozen
 machineNetwork: {subnet: 192.168.10.0/24}
 certificates: {validity: {ca: 36500d, leaf: 36000d}}
 kubernetes: {etcd: {backupTarget: {path: /mnt/backups}}}
+acknowledgedWarnings: [unmounted-backup-target]
 addons: {metricsServer: false, networkPolicy: false}
 images: [busybox.tar]
 extraObjects: [objects.yaml]

@@ -175,6 +175,7 @@ def prepare_the_move(site: Site) -> None:
     site.do(1)
     site.do(2, BACKUP="before-move.age")
     site.upgrade()
+    edit(lab.cluster.file, "acknowledgedWarnings: [unmounted-backup-target]")  # the test mounts the disk by hand
     site.do(4)
     for name, machine in lab.machines.items():
         site.do(6, name)

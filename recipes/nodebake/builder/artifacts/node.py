@@ -167,9 +167,9 @@ def own_files(
         File(agent_paths.NODE_JSON, data=_about(cluster, node, secrets, payload)),
     ]
     files += [*records, parts.listing(agent_paths.NODE_SETTINGS, [file for file in files if file.is_setting], records)]
-    if node.system is not None:
+    if system := backup_target.with_mount(node.system, cluster.backup_target if node.has_generation else None):
         is_plane = node.role == "control-plane"
-        files += machine.settings_files(node.system, runs_kubelet=node.runs_kubelet, runs_api_server=is_plane)
+        files += machine.settings_files(system, runs_kubelet=node.runs_kubelet, runs_api_server=is_plane)
     if cluster.has_os_image:
         files.append(_console_password(cluster, node, secrets))
     if fetch is not None:

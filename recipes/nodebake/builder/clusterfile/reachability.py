@@ -114,9 +114,10 @@ def _servers(spec: ClusterFile, machines: Sequence[Machine]) -> Iterator[_Server
     if spec.media.payload_server:
         thin = [machine for machine in machines if machine.node.media == "thin"]
         yield _Server("payload server", [_host(spec.media.payload_server)], ("media", "payloadServer"), thin)
-    if (target := spec.kubernetes.etcd.backup_target) and target.url:
+    if (target := spec.kubernetes.etcd.backup_target) and (location := target.url or target.nfs):
         uploaders = [machine for machine in machines if machine.node.role in ("control-plane", "etcd")]
-        yield _Server("backup target", [_host(target.url)], ("kubernetes", "etcd", "backupTarget", "url"), uploaders)
+        place = ("kubernetes", "etcd", "backupTarget", "url" if target.url else "nfs")
+        yield _Server("backup target", [_host(location)], place, uploaders)
     users: dict[Loc, list[Machine]] = {}  # machines by the place of their name servers
     for machine in machines:
         owner: Loc = () if machine.entry.machine_network.nameservers is None else machine.loc

@@ -30,6 +30,7 @@ from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue, NoDefault
 from pydantic_core import ErrorDetails, PydanticCustomError
 
 from nodebake.builder.clusterfile import (
+    backup_mount,
     fields,
     ipv6_fields,
     kernel_args,
@@ -152,6 +153,8 @@ SysctlValue = Annotated[
 KernelArgument = Annotated[str, PlainValidator(kernel_args.parse), WithJsonSchema({"type": "string"})]
 KernelModule = Annotated[str, *_text(machine_fields.kernel_module, examples=["nvme_tcp"])]
 Device = Annotated[str, *_text(machine_fields.device, examples=["/dev/nvme1n1"])]
+BackupDisk = Annotated[str, *_text(backup_mount.disk)]
+NfsShare = Annotated[str, *_text(backup_mount.share)]
 PasswordHash = Annotated[str, *_text(machine_fields.password_hash)]
 ConsolePassword = Annotated[
     bool | str,
@@ -278,10 +281,17 @@ class Daemon(Section):
 
 
 class BackupTargetEntry(Section):
-    path: MountPath | None = Field(
+    disk: BackupDisk | None = Field(
         None,
-        description="Instead of a bucket: a mount point on the control planes and etcd machines",
-        examples=["/mnt/backups"],
+        description="Instead of a bucket: the file system of a backup disk, which is never formatted",
+        examples=["LABEL=backups"],
+    )
+    nfs: NfsShare | None = Field(
+        None, description="Instead of a bucket: an NFS share", examples=["192.168.10.5:/export/backups"]
+    )
+    path: MountPath = Field(
+        "/mnt/backups",
+        description="Mount point on the control planes and etcd machines. Without disk or nfs, your own unit mounts it",
     )
     url: Url | None = Field(None, description="S3 bucket, as https://HOST/BUCKET or https://HOST/BUCKET/PREFIX")
     region: Name = Field("us-east-1", description="Bucket region")

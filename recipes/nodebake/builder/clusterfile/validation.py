@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 
 from nodebake.builder import addons
 from nodebake.builder.clusterfile import (
+    backup_mount,
     chart_rules,
     fields,
     image_rules,
@@ -236,6 +237,7 @@ class _Rules:
         settings |= {key: tuple(value) for key, value in settings.items() if isinstance(value, list)}
         cluster = Cluster(**{field.name: settings[field.name] for field in dataclasses.fields(Cluster)})
         self._check_addons(cluster, machines)
+        self._report(backup_mount.findings(cluster))
         return None if self.errors else dataclasses.replace(cluster, warnings=tuple(self.warnings))
 
     def _check_addons(self, cluster: Cluster, machines: Sequence[Machine]) -> None:
@@ -756,12 +758,13 @@ class _Rules:
         entry = self.spec.kubernetes.etcd.backup_target
         if entry is None:
             return None
-        loc = ("kubernetes", "etcd", "backupTarget")
-        if entry.model_fields_set == {"path"}:
-            return BackupTarget(entry.path)
-        if entry.path or not (entry.url and entry.username and entry.password_file):
-            remedy = "For S3, set url, username and passwordFile. For a mounted file system, set only path."
-            self.error("backupTarget must be either a bucket with a login, or a path", remedy, *loc, key=True)
+        loc = backup_mount.LOC
+        keys = entry.model_fields_set
+        if keys and (keys <= {"disk", "path"} or keys <= {"nfs", "path"}):
+            return BackupTarget(entry.path, disk=entry.disk, nfs=entry.nfs)
+        if keys & {"disk", "nfs", "path"} or not (entry.url and entry.username and entry.password_file):
+            remedy = "For S3, set url, username and passwordFile. For a file system, set only disk, or only nfs."
+            self.error("backupTarget must be either a bucket with a login, or one file system", remedy, *loc, key=True)
         elif not re.fullmatch(r"(/\w[\w.-]*)+/?", urlsplit(entry.url).path):
             remedy = "Write https://HOST/BUCKET or https://HOST/BUCKET/PREFIX, with letters, digits and ._- only."
             self.error(f"{entry.url} does not name a bucket", remedy, *loc, "url")

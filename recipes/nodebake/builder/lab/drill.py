@@ -57,9 +57,9 @@ class Drill:
         target = self._cluster().backup_target
         if target is None or target.path is None:
             raise LabError(
-                "cannot attach the backup disk: the cluster file has no backup target with a path",
+                "cannot attach the backup disk: the cluster file has no backup target that is a file system",
                 where=os.path.relpath(self._cluster_file),
-                remedy="set kubernetes: {etcd: {backupTarget: {path: /mnt/backups}}}",
+                remedy="set kubernetes: {etcd: {backupTarget: {disk: LABEL=backups}}}",
             )
         self._machines.attach_backup_disk(target.path)
         return f"The backup disk is mounted at {target.path} on each control plane and etcd machine."

@@ -272,10 +272,13 @@ class BackupTarget:
     region: str = ""
     username: str | None = None
     password_file: Path | None = None  # on the build host
+    disk: str | None = None  # the link in /dev that Nodebake mounts at the path
+    nfs: str | None = None  # or the share, as SERVER:/PATH
 
     @property
     def host(self) -> str:
-        return urlsplit(self.url or "").netloc
+        """HOST or HOST:PORT of the target's server, or "" if the cluster file names none."""
+        return f"{self.nfs.partition(':')[0]}:2049" if self.nfs else urlsplit(self.url or "").netloc
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,7 @@ from nodebake.protocol.machine.ports import Port
 
 _BOTH = "TCP, UDP"
 _DNS = Port(_BOTH, 53, "DNS")
+_NFS = Port("TCP", 2049, "backups (NFS 4)")
 _SSH = Port("TCP", 22, "SSH")
 _PODS = "pods"
 _VIRTUAL_IP = "virtual IP"
@@ -114,6 +115,8 @@ def outbound(cluster: Cluster) -> Iterator[Rule]:
         yield _to_web_server(cluster.payload_server, "payloads", _groups_of(cluster.fetching))
     if cluster.backup_target and cluster.backup_target.url:
         yield _to_web_server(cluster.backup_target.url, "backups", _with_tree(cluster, "backup-target"))
+    if cluster.backup_target and cluster.backup_target.nfs:
+        yield _to_url(f"//{cluster.backup_target.host}", _NFS, _with_tree(cluster, "backup-target"))
     for registry in cluster.registries:
         for url in (*registry.mirrors, f"https://{server_of(registry.host)}"):
             yield _to_web_server(url, f"images of {registry.host}", kubelets)

@@ -9,6 +9,7 @@ from dataclasses import replace
 from datetime import datetime
 from functools import cache
 
+from nodebake.builder.credentials.registry_login import credentials
 from nodebake.builder.credentials.store import Life
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.model.history import History
@@ -18,6 +19,7 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.site.fingerprint import digest
 from nodebake.builder.sources.components import versions_of
 from nodebake.builder.sources.debian.versions import debian_versions
+from nodebake.protocol.machine.data_disks import mount_unit
 from nodebake.protocol.updates.facts import Topic
 from nodebake.protocol.versions import NODEBAKE_VERSION, minor
 
@@ -59,11 +61,14 @@ def _is_self_contained(cluster: Cluster, node: Node) -> bool:
 
 
 def _before_catch_up(cluster: Cluster, node: Node) -> Node:
-    """Remove what other topics have, and what matters only after the machine has caught up."""
-    if _is_self_contained(cluster, node):
+    """Remove what other topics have, and what matters only after the machine has caught up or found the backups."""
+    target = cluster.backup_target if node.has_generation else None
+    if _is_self_contained(cluster, node) and not (target and target.host):
         network = node.network._replace(gateway=None, nameservers=(), search=(), routes=())
         node = node._replace(network=network, site_address=None)
-    system = replace(node.system or MachineSettings(), files=(), sysctls=(), units=())
+    system = node.system or MachineSettings()
+    mount = system.files_of(mount_unit(target.path)) if target and target.path else ()
+    system = replace(system, files=tuple(mount), sysctls=(), units=())
     node = node._replace(name="", network=node.network._replace(addresses=()), ipv6=None, system=system)
     return node._replace(labels=(), taints=(), storage=None, volumes=(), kubelet_config="")
 
@@ -78,6 +83,8 @@ def _digest(build: Build, node: Node, life: Life, issued: datetime) -> str:
         parts["users"] = (cluster.users, cluster.console_password)
         parts["certificates"] = issued  # the ISO must stay valid for as long as the cluster
         parts["etcd"] = (cluster.settings.etcd, {member.name: member.address for member in cluster.etcd_members})
+        if target := cluster.backup_target:  # a reinstalled site looks for its backups only there
+            parts["backup target"] = (replace(target, password_file=None), credentials(target))
     if node.media == "thin":
         parts["payload server"] = cluster.payload_server
     return inputs.keyed_digest(build, parts)[:12]

@@ -39,13 +39,19 @@ class Kind(StrEnum):
     NO_BACKUP_TARGET = (
         "no-backup-target",
         Group.STOP,
-        "claim",
+        "claim, or a controller that may create claims",
         "the cluster has no [backup target](back-up.md#set-up-a-backup-target), so a lost disk loses the claim's data",
+    )
+    UNMOUNTED_BACKUP_TARGET = (
+        "unmounted-backup-target",
+        Group.STOP,
+        "",
+        "nothing in the cluster file [mounts the backup target](back-up.md#a-mounted-path) on a control plane",
     )
     UNPROTECTED_CLAIM = (
         "unprotected-claim",
         Group.STOP,
-        "claim",
+        "claim, or a controller that may create claims",
         "the claim gets no local file system that the build knows of, and no pod has a [backup "
         "command](back-up.md#back-up-volumes)",
     )

@@ -26,5 +26,5 @@ def mount_unit(mount_point: str) -> str:
 
 
 def escape(text: str) -> str:
-    """Escape a text like systemd-escape, for the characters that a mount point may have."""
-    return re.sub(r"^\.|-", lambda match: f"\\x{ord(match[0]):02x}", text).replace("/", "-")
+    """Escape a text like systemd-escape, for the characters that a mount point or a device may have."""
+    return re.sub(r"^\.|[-@+]", lambda match: f"\\x{ord(match[0]):02x}", text).replace("/", "-")

@@ -64,7 +64,11 @@ def test_new_keys_need_new_isos(host: Host, owners: list[str], kinds: list[str],
 
 @pytest.mark.parametrize(
     ("change", "expected"),
-    [("", ""), ("kubernetes: {loadBalancer: external, controlPlaneEndpoint: '192.168.10.5:6443'}", BOTH)],
+    [
+        ("", ""),
+        ("kubernetes: {loadBalancer: external, controlPlaneEndpoint: '192.168.10.5:6443'}", BOTH),
+        ("kubernetes: {etcd: {backupTarget: {nfs: '192.168.10.5:/backups'}}}", "control-1"),
+    ],
 )
 def test_a_move_needs_no_iso_unless_the_catch_up_may_use_the_site(tmp_path: Path, change: str, expected: str) -> None:
     def at_site(site: str) -> str:
@@ -77,6 +81,34 @@ def test_a_move_needs_no_iso_unless_the_catch_up_may_use_the_site(tmp_path: Path
     renewed(host, merged(SITE, change))
     assert renewed(host, at_site("10.10.0"), since=1) == expected
     assert renewed(host, at_site("10.20.0"), since=2) == expected
+
+
+def backup_target(keys: str) -> str:
+    return f"kubernetes: {{etcd: {{backupTarget: {{{keys}}}}}}}"
+
+
+@pytest.mark.slow
+def test_a_reinstalled_site_must_find_its_backups(host: Host) -> None:
+    def after(*lines: str) -> str:
+        since = host.create_build(host.root / "ha.yaml").ownership.history().newest.number
+        return renewed(host, merged(SITE, *lines), since=since)
+
+    host.file("password", "first")
+    bucket = backup_target("url: 'https://192.168.10.2/a', username: u, passwordFile: password")
+    assert after(bucket) == "control-1"
+    assert after(bucket, "kubelet: {maxPods: 90}") == ""
+    host.file("password", "second")
+    assert after(bucket) == "control-1"
+    for keys in ("url: 'https://192.168.10.2/b'", "username: other", "region: other"):
+        bucket = merged(bucket, backup_target(keys))
+        assert after(bucket) == "control-1", keys
+    for keys in ("disk: LABEL=a", "disk: LABEL=b", "nfs: '192.168.10.2:/a'", "path: /mnt/backups"):
+        assert after(backup_target(keys)) == "control-1", keys
+    own_unit = "operatingSystem: {files: [{path: /etc/systemd/system/mnt-backups.mount, source: unit}]}"
+    for label in "ab":
+        host.file("unit", f"[Mount]\nWhat=LABEL={label}\nWhere=/mnt/backups\n")
+        assert after(backup_target("path: /mnt/backups"), own_unit) == "control-1"
+    assert after() == "control-1"
 
 
 def test_a_machine_is_new_until_the_cluster_has_its_generation(host: Host) -> None:

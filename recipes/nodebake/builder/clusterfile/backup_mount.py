@@ -1,0 +1,82 @@
+"""Check that something mounts a backup target that is not a bucket, and that nothing formats its disk."""
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from nodebake.builder.clusterfile import fields, machine_fields
+from nodebake.builder.clusterfile.fields import Malformed
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.findings import Finding
+from nodebake.builder.model.machine import MachineSettings
+from nodebake.builder.util.warning_kinds import Kind
+from nodebake.protocol.machine.data_disks import mount_unit
+
+LOC: Final = ("kubernetes", "etcd", "backupTarget")
+_TAGS: Final = ("LABEL", "PARTLABEL", "PARTUUID", "UUID")  # of fstab(5)
+
+
+def disk(text: str) -> str:
+    """Parse the name of a file system, and return its link in /dev."""
+    tag, _, value = text.partition("=")
+    link = f"/dev/disk/by-{tag.lower()}/{value}" if tag in _TAGS else text
+    if not re.fullmatch(r"/dev/(disk/by-(id|label|partlabel|partuuid|path|uuid)|mapper)/[^/]+", link):
+        remedy = "Write LABEL=NAME or UUID=ID, as `lsblk --fs` shows them, or a link in /dev/disk/by-id."
+        raise Malformed("this name may not refer to the same disk on each boot", remedy)
+    return machine_fields.device(link)
+
+
+def share(text: str) -> str:
+    """Parse an NFS share as mount.nfs takes it."""
+    if not (match := re.fullmatch(r"([^:/]+):(/(?!/)[A-Za-z0-9._/@+=-]{0,1000})", text)):
+        raise Malformed("this is not an NFS share", "Write SERVER:/PATH, such as 192.168.10.5:/export/backups.")
+    return f"{fields.host(match[1])}:{match[2]}"
+
+
+def findings(cluster: Cluster) -> Iterator[Finding]:
+    """Yield the errors and warnings for a target with a path."""
+    target = cluster.backup_target
+    if target is None or target.path is None:
+        return
+    path = target.path
+    nodes = [node for node in cluster.nodes if node.has_generation]
+    systems = [node.system for node in nodes if node.system]
+    if not (target.disk or target.nfs):
+        # Only control planes copy claims, and one of them is enough.
+        if not any(_mounts(node.system, path) for node in cluster.control_planes if not node.denied):
+            problem = f"no control plane mounts the backup target {path}, so the target would get no backup"
+            remedy = (
+                "Add `disk: LABEL=NAME` or `nfs: SERVER:/PATH` to backupTarget, or enable your own "
+                f"{mount_unit(path)} with operatingSystem.files and operatingSystem.units (recipes/docs/back-up.md)"
+            )
+            yield Finding(problem, remedy, (*LOC, "path"), Kind.UNMOUNTED_BACKUP_TARGET)
+        return
+    key = "disk" if target.disk else "nfs"
+    if any(system.defines(mount_unit(path)) or _has_data_disk(system, path) for system in systems):
+        problem = f"cannot mount the backup target at {path}: operatingSystem has a mount unit or a disk for that path"
+        yield Finding(problem, f"Remove that entry, or replace {key} with `path: {path}`.", (*LOC, key))
+    formatted = [item.device for system in systems for item in system.disks]
+    formatted += [node.install_disk.path for node in nodes if node.install_disk and node.install_disk.path]
+    if target.disk and re.sub(r"-part\d+$", "", target.disk) in formatted:
+        problem = f"cannot keep backups on {target.disk}: installDisk or disks lets a machine format that disk"
+        yield Finding(problem, "Give the backups a disk of their own.", (*LOC, key))
+    if target.nfs and not cluster.has_os_image:
+        problem = "the backup target needs mount.nfs on the machines, which Nodebake does not install"
+        remedy = "Make sure that the operating system has nfs-common"
+        yield Finding(problem, remedy, (*LOC, key), Kind.MISSING_PROGRAM, "backupTarget")
+
+
+def _mounts(system: MachineSettings | None, path: str) -> bool:
+    """Return whether a machine has a data disk at the path, or a mount unit that an enabled unit starts."""
+    if system is None:
+        return False
+    unit = mount_unit(path)
+    texts = "\n".join(file.data.decode("latin-1") for name in system.units for file in system.files_of(name))
+    required = " ".join(re.findall(r"(?m)^(?:BindsTo|(?:Requires|Wants)(?:MountsFor)?) *=(.*)", texts)).split()
+    automount = f"{unit.removesuffix('.mount')}.automount"
+    is_started = not {unit, automount, path}.isdisjoint([*system.units, *required])
+    return (system.defines(unit) and is_started) or _has_data_disk(system, path)
+
+
+def _has_data_disk(system: MachineSettings, path: str) -> bool:
+    return any(item.mount_point == path for item in system.disks)
