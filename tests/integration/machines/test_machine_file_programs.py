@@ -5,6 +5,8 @@ from contextlib import nullcontext
 import pytest
 
 from nodebake.builder.checks.machine_files import debian
+from nodebake.builder.model.cluster import BackupTarget
+from nodebake.builder.render.backup_target import with_mount
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian import packages
 from nodebake.builder.util.progress import Lines
@@ -95,6 +97,12 @@ def check(binaries, tools, tmp_path, monkeypatch):
 
 def test_valid_files_pass(check):
     assert check(VALID) == []
+
+
+@pytest.mark.parametrize("source", [{"disk": "/dev/disk/by-label/my-backups"}, {"nfs": "nfs.test:/a"}])
+def test_the_mount_unit_of_a_backup_target_passes(check, source):
+    [unit] = with_mount(None, BackupTarget("/mnt/backups", **source)).files
+    assert check({unit.path: unit.data.decode()}) == []
 
 
 @pytest.mark.parametrize(("path", "content", "line", "message"), MISTAKES, ids=[item[3] for item in MISTAKES])

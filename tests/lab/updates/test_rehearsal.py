@@ -36,6 +36,7 @@ pools:
   - {name: worker, role: worker, count: 1, firstAddress: 172.30.8.1}
 images: [busybox.tar, objects/operator.tar]
 extraObjects: [objects]
+acknowledgedWarnings: [no-backup-target]
 helmCharts: [{name: shop, namespace: shop, chart: shop}]
 """
 LARGE = """\

@@ -52,9 +52,15 @@ def findings(cluster: Cluster) -> Iterator[Finding]:
             yield Finding(problem, remedy, (*LOC, "path"), Kind.UNMOUNTED_BACKUP_TARGET)
         return
     key = "disk" if target.disk else "nfs"
-    if any(system.defines(mount_unit(path)) or _has_data_disk(system, path) for system in systems):
-        problem = f"cannot mount the backup target at {path}: operatingSystem has a mount unit or a disk for that path"
-        yield Finding(problem, f"Remove that entry, or replace {key} with `path: {path}`.", (*LOC, key))
+    if any(system.defines(mount_unit(path)) for system in systems):
+        problem = f"cannot mount the backup target at {path}: operatingSystem.files has a mount unit for that path"
+        yield Finding(problem, f"Remove that unit, or replace {key} with `path: {path}`.", (*LOC, key))
+    folders = [item.mount_point for system in systems for item in system.disks]
+    folders += [volume.path for node in nodes for volume in node.volumes]
+    folders += [cluster.local_storage] if cluster.local_storage else []
+    if hidden := [name for name in folders if f"{name}/".startswith(f"{path}/")]:
+        problem = f"cannot mount the backup target at {path}: it would hide the data in {hidden[0]}"
+        yield Finding(problem, "Set another path in backupTarget.", (*LOC, key))
     formatted = [item.device for system in systems for item in system.disks]
     formatted += [node.install_disk.path for node in nodes if node.install_disk and node.install_disk.path]
     if target.disk and re.sub(r"-part\d+$", "", target.disk) in formatted:
@@ -75,8 +81,4 @@ def _mounts(system: MachineSettings | None, path: str) -> bool:
     required = " ".join(re.findall(r"(?m)^(?:BindsTo|(?:Requires|Wants)(?:MountsFor)?) *=(.*)", texts)).split()
     automount = f"{unit.removesuffix('.mount')}.automount"
     is_started = not {unit, automount, path}.isdisjoint([*system.units, *required])
-    return (system.defines(unit) and is_started) or _has_data_disk(system, path)
-
-
-def _has_data_disk(system: MachineSettings, path: str) -> bool:
-    return any(item.mount_point == path for item in system.disks)
+    return (system.defines(unit) and is_started) or any(item.mount_point == path for item in system.disks)

@@ -81,8 +81,9 @@ def test_one_control_plane_must_have_the_unit(folder: Path, role: str, expected:
 @pytest.mark.parametrize(
     ("target", "system", "problem"),
     [
-        ("disk: LABEL=a", own("mnt-backups.mount"), "has a mount unit or a disk for that path"),
-        ("nfs: '192.168.10.2:/a'", DATA_DISK, "has a mount unit or a disk for that path"),
+        ("disk: LABEL=a", own("mnt-backups.mount"), "has a mount unit for that path"),
+        ("disk: LABEL=a, path: /srv", "", "would hide the data in /srv/volumes"),
+        ("nfs: '192.168.10.2:/a'", DATA_DISK, "would hide the data in /mnt/backups"),
         (f"disk: '{DISK}', path: /mnt/other", DATA_DISK, "lets a machine format that disk"),
         (f"disk: '{DISK}-part1'", f"installDisk: {{path: '{DISK}'}}", "lets a machine format that disk"),
     ],
