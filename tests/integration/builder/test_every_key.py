@@ -59,7 +59,7 @@ BASE = {
     "operatingSystem": SYSTEM,
     "monitoring": {"syslog": {"server": "192.168.10.6", "ca": "logs.pem"}},
 }
-JWT = {"issuer": {"url": "https://a.example", "audiences": ["a"]}, "claimMappings": {"username": {"claim": "sub"}}}
+JWT = {"issuer": {"url": "https://192.168.10.2", "audiences": ["a"]}, "claimMappings": {"username": {"claim": "sub"}}}
 # The end of a key's path -> its new value. The longest end counts.
 VALUES: dict[str, Any] = {
     "address": "192.168.10.22",

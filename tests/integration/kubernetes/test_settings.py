@@ -39,7 +39,7 @@ kubernetes:
       logging-format: json
     authentication:
       jwt:
-        - issuer: {url: "https://sso.example.internal/realms/k8s", audiences: [kubernetes]}
+        - issuer: {url: "https://192.168.10.2/realms/k8s", audiences: [kubernetes]}
           claimMappings: {username: {claim: email, prefix: "oidc:"}}
   controllerManager:
     extraArgs: {bind-address: 0.0.0.0, controllers: -ttl, node-monitor-grace-period: 30s}
@@ -66,7 +66,7 @@ MISTAKES = [
     ("AlwaysPullImages", "AlwaysPullImage", "AlwaysPullImage", "Did you mean AlwaysPullImages?"),
     ("0.01", "0.5", "0.5", "goaway-chance can not be less than 0 or greater than 0.02"),
     ("audiences", "audience", "audience", "Did you mean audiences?"),
-    ("https://sso", "http://sso", '"http://sso', "URL scheme must be https"),
+    ("https://192", "http://192", '"http://192', "URL scheme must be https"),
     ('{claim: email, prefix: "oidc:"}', '{expression: "claims.sub +"}', '"claims.sub', "Syntax error"),
     ("grace-period", "grace-perod", "node-monitor", "Did you mean node-monitor-grace-period?"),
     ("-ttl", "-ttl-controllers", "-ttl-", "Did you mean ttl-controller?"),

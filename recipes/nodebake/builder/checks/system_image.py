@@ -91,7 +91,7 @@ def _listed(document: locations.Document, arch: Arch, setting: str) -> Iterator[
     top = document.root.value
     machines = [((key, at), entry) for key in ("nodes", "pools") for at, entry in enumerate(top.get(key, ()))]
     for loc, entry in [((), top), *machines]:
-        if entry is top or spellings.choice(entry.get("arch", top.get("arch", "amd64"))) == arch:
+        if entry is top or spellings.choice([arch], entry.get("arch", top.get("arch", "amd64"))) == arch:
             for at, name in enumerate(entry.get("operatingSystem", {}).get(setting, ())):
                 yield (*loc, "operatingSystem", setting, at), name
 

@@ -2,11 +2,13 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Network, ip_interface
 from typing import Any
 
+from nodebake.builder.clusterfile import free_ranges, netplan_rules
+from nodebake.builder.clusterfile.locations import Document
 from nodebake.builder.clusterfile.reachability import Machine
-from nodebake.builder.clusterfile.schema import ClusterFile, ExtraNetwork, NodeEntry, Pool, RouteEntry
+from nodebake.builder.clusterfile.schema import POOL_KEYS, ClusterFile, ExtraNetwork, NodeEntry, Pool
 from nodebake.builder.model.cluster import DEFAULT_CARD, Address, Link, Network, Node, Route
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.protocol.machine import netplan
@@ -48,11 +50,10 @@ def with_extra_networks(node: Node, entry: NodeEntry | Pool, index: int) -> Node
 def findings(spec: ClusterFile, machine: Machine) -> Iterator[Finding]:
     """Yield the errors of a node, or of the pool that begins with this machine."""
     node, loc, entry = machine
-    inside = {"podSubnet": spec.networking.pod_subnet, "serviceSubnet": spec.networking.service_subnet}
     routed = [address.network for address in node.interface_addresses]
     if entry.machine_network.subnet in (None, spec.machine_network.subnet):
-        yield from _check_routes(spec.machine_network.routes, routed, inside, ("machineNetwork",))
-    yield from _check_routes(entry.machine_network.routes, routed, inside, (*loc, "machineNetwork"))
+        yield from _check_routes(spec, None, routed, ("machineNetwork",))
+    yield from _check_routes(spec, entry, routed, (*loc, "machineNetwork"))
     named_at = (*(loc if entry.machine_network.interface else ()), "machineNetwork", "interface")
     if Link(netplan.AUTOMATIC_CARD) in node.network.links and spec.operating_system.type == "none":
         mac = "macs" if isinstance(entry, Pool) else "mac"
@@ -64,11 +65,12 @@ def findings(spec: ClusterFile, machine: Machine) -> Iterator[Finding]:
     site = None
     for at, extra in enumerate(entry.extra_networks):
         where = (*loc, "extraNetworks", at)
-        for other in (*inside.values(), *subnets):
-            if extra.subnet.overlaps(other):
-                yield Finding(
-                    f"{extra.subnet} overlaps {other}", "Give each network its own range.", (*where, "subnet")
-                )
+        remedies = dict.fromkeys(subnets, "Give each network its own range.")
+        remedies |= {
+            used: free_ranges.remedy(spec, key, extra.subnet) for key, used in free_ranges.inside(spec).items()
+        }
+        for other in filter(extra.subnet.overlaps, remedies):
+            yield Finding(f"{extra.subnet} overlaps {other}", remedies[other], (*where, "subnet"))
         subnets.append(extra.subnet)
         yield from _check_addresses(entry, extra, where)
         if extra.interface not in (None, node.network.device):
@@ -80,6 +82,35 @@ def findings(spec: ClusterFile, machine: Machine) -> Iterator[Finding]:
             yield Finding(problem, "Specify another interface, or a VLAN that netplan defines.", where)
         else:
             site = extra.subnet
+
+
+def prefix_findings(document: Document, machine: Machine) -> Iterator[Finding]:
+    """Yield an error for each address that is written with another prefix length than its subnet has."""
+    node, loc, entry = machine
+    keys = POOL_KEYS if isinstance(entry, Pool) else {}
+    address = keys.get("address", "address")
+    subnets: dict[Loc, object] = {(*loc, address): node.network.addresses[0].network}
+    subnets |= {(*loc, "extraNetworks", at, address): extra.subnet for at, extra in enumerate(entry.extra_networks)}
+    if node.ipv6:
+        subnets[*loc, keys.get("address6", "address6")] = node.ipv6.subnet
+    for place, subnet in subnets.items():
+        text = document.root.path(place)[-1].raw
+        if "/" in text and ip_interface(text).network != subnet:
+            remedy = f"Remove the prefix length, or set the machine's subnet to {ip_interface(text).network}."
+            yield Finding(f"{text} contradicts the subnet {subnet}", remedy, place)
+
+
+def remedy_for_router(spec: ClusterFile, entry: NodeEntry | Pool | None, to: IPv4Network, via: IPv4Address) -> str:
+    """Return the remedy for a router outside the subnet, in the settings of an entry or else of the cluster."""
+    config = netplan_rules.merged(spec, entry) if entry else spec.machine_network.netplan
+    name = (entry and entry.machine_network.interface) or spec.machine_network.interface or "*"
+    name = name if set("*?").isdisjoint(name) else "eno1"
+    kind = next((kind for kind in netplan.KINDS if isinstance(config.get(kind), dict) and name in config[kind]), None)
+    route = f"{{to: {to}, via: {via}, on-link: true}}"
+    return (
+        f"Use a router in the machine's networks. If {via} is on the same link nevertheless, write this instead: "
+        f"interface: {name}, netplan: {{{kind or 'ethernets'}: {{{name}: {{routes: [{route}]}}}}}}"
+    )
 
 
 def _has_mac(entry: NodeEntry | Pool) -> bool:
@@ -97,16 +128,17 @@ def _first_address(extra: ExtraNetwork) -> IPv4Address:
 
 
 def _check_routes(
-    entries: Sequence[RouteEntry], networks: Sequence[IPv4Network], inside: dict[str, IPv4Network], loc: Loc
+    spec: ClusterFile, entry: NodeEntry | Pool | None, networks: Sequence[IPv4Network], loc: Loc
 ) -> Iterator[Finding]:
-    for at, route in enumerate(entries):
+    for at, route in enumerate((entry or spec).machine_network.routes):
         if not any(network[0] < route.via < network[-1] for network in networks):
             problem = f"the router {route.via} is not a host address in {networks[0]}"
-            yield Finding(problem, "Use a router in the network that has the route.", (*loc, "routes", at, "via"))
-        for key, network in inside.items():
+            yield Finding(problem, remedy_for_router(spec, entry, route.to, route.via), (*loc, "routes", at, "via"))
+        for key, network in free_ranges.inside(spec).items():
             if route.to.subnet_of(network):
                 problem = f"{route.to} is in {key} {network}, which the cluster routes itself"
-                yield Finding(problem, "Remove the route.", (*loc, "routes", at, "to"))
+                remedy = f"{free_ranges.remedy(spec, key, route.to)} Or remove the route."
+                yield Finding(problem, remedy, (*loc, "routes", at, "to"))
 
 
 def _check_addresses(entry: NodeEntry | Pool, extra: ExtraNetwork, loc: Loc) -> Iterator[Finding]:

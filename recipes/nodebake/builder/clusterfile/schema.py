@@ -32,6 +32,7 @@ from pydantic_core import ErrorDetails, PydanticCustomError
 from nodebake.builder.clusterfile import (
     backup_mount,
     fields,
+    foreign_files,
     ipv6_fields,
     kernel_args,
     locations,
@@ -44,6 +45,7 @@ from nodebake.builder.model.cluster import AddressRange, Approval, Arch, Endpoin
 from nodebake.builder.model.findings import Loc
 from nodebake.builder.model.lifetimes import Lifetimes
 from nodebake.builder.model.versions import SERIES
+from nodebake.builder.util import text_files
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.portable_yaml import AmbiguousScalar
 from nodebake.protocol.backups import intervals
@@ -87,6 +89,8 @@ DnsName = Annotated[str, *_text(fields.dns_name, maxLength=253)]
 Host = Annotated[str, *_text(fields.host)]
 SubjectName = Annotated[str, *_text(fields.subject_name)]
 Address = Annotated[IPv4Address, *_text(fields.address, format="ipv4")]
+MachineAddress = Annotated[IPv4Address, *_text(spellings.without_prefix(fields.address))]
+MachineAddress6 = Annotated[IPv6Address, *_text(spellings.without_prefix(ipv6_fields.address))]
 Subnet = Annotated[IPv4Network, *_text(fields.subnet)]
 Address6 = Annotated[IPv6Address, *_text(ipv6_fields.address, format="ipv6")]
 Subnet6 = Annotated[IPv6Network, *_text(lambda text: ipv6_fields.subnet(text, 48, 126))]
@@ -234,8 +238,8 @@ class RouteEntry(Section):
 
 class ExtraNetwork(Section):
     subnet: Subnet = Field(description="Subnet in CIDR notation")
-    address: Address | None = Field(None, description="In a node: its address in this network")
-    first_address: Address | None = Field(None, description="In a pool: the address of its first machine")
+    address: MachineAddress | None = Field(None, description="In a node: its address in this network")
+    first_address: MachineAddress | None = Field(None, description="In a pool: the address of its first machine")
     interface: LinkName | None = Field(
         None, description="The network interface or netplan device that gets the address, if it is not the first one"
     )
@@ -441,8 +445,8 @@ class NodeEntry(MachineEntry):
     name: NodeName = Field(
         description="Node name (RFC 1123 subdomain), at most 52 characters for a control plane or a name with dots"
     )
-    address: Address = Field(description="Address of the machine in subnet")
-    address6: Address6 | None = Field(None, description="In a dual-stack cluster: IPv6 address of the machine")
+    address: MachineAddress = Field(description="Address of the machine in subnet")
+    address6: MachineAddress6 | None = Field(None, description="In a dual-stack cluster: IPv6 address of the machine")
     mac: Mac | None = Field(None, description="MAC address of the first NIC below machineNetwork.interface")
     serial: Serial | None = Field(None, description="DMI serial number, checked at first boot")
     denied: bool = Field(False, description="The same as an entry in access.denied")
@@ -450,8 +454,8 @@ class NodeEntry(MachineEntry):
 
 class Pool(MachineEntry):
     count: int = Field(ge=1, le=MAX_WORKERS, description="Number of machines, including those in removed")
-    first_address: Address = Field(description="Address of the first machine; the others are consecutive")
-    first_address6: Address6 | None = Field(None, description="In a dual-stack cluster: the first IPv6 address")
+    first_address: MachineAddress = Field(description="Address of the first machine; the others are consecutive")
+    first_address6: MachineAddress6 | None = Field(None, description="In a dual-stack cluster: the first IPv6 address")
     macs: list[Mac] | None = Field(None, description="MAC addresses in order, one for each machine")
     serials: list[Serial] | None = Field(None, description="DMI serial numbers in order, one for each machine")
     removed: list[HostName] = Field(
@@ -778,9 +782,11 @@ def read(file: Path) -> tuple[ClusterFile, Document]:
     """Read a cluster file and check it against the schema.
 
     Raises:
-        BakeError: If the file cannot be read, is not valid YAML, or has a newer apiVersion.
+        BakeError: If the file cannot be read, is not valid YAML, is another installer's, or has a newer apiVersion.
         BakeErrors: With the violations of the schema.
     """
+    own_keys = [str(field.alias) for field in ClusterFile.model_fields.values()]
+    foreign_files.refuse(file, text_files.read(file, "the file", limit=locations.MAX_BYTES), own_keys)
     document = locations.parse(file)
     version = document.root.value.get("apiVersion")
     if isinstance(version, str) and re.fullmatch(r"nodebake/v([2-9]|1[0-9])\w{0,20}", version):

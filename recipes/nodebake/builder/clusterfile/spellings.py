@@ -4,14 +4,23 @@ Each function returns any other value unchanged, so that the schema reports it.
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from ipaddress import ip_interface
 from types import UnionType
 from typing import Any, Final, Literal, Union, get_args, get_origin
 
 from nodebake.builder.util.portable_yaml import AmbiguousScalar
 
 _BOOLEANS: Final = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
-_OTHER_NAMES: Final = {"x86_64": "amd64", "x86-64": "amd64", "aarch64": "arm64"}
+# A choice without separators -> the choice that it means. The roles are those of kubeadm, k0s, K3s and Kubespray.
+_OTHER_NAMES: Final = {
+    "x8664": "amd64",
+    "aarch64": "arm64",
+    **dict.fromkeys(("master", "controller", "server", "kubecontrolplane"), "controlplane"),
+    **dict.fromkeys(("agent", "node", "kubenode"), "worker"),
+}
 
 
 def for_type(annotation: Any) -> Callable[[object], object] | None:
@@ -22,7 +31,7 @@ def for_type(annotation: Any) -> Callable[[object], object] | None:
     if int in options:
         return _whole_number
     if words := [word for option in options if get_origin(option) is Literal for word in get_args(option)]:
-        return lambda value: choice(value) if isinstance(value, str) and choice(value) in words else value
+        return partial(choice, words)
     return None
 
 
@@ -42,6 +51,25 @@ def boolean(value: object) -> object:
     return _BOOLEANS.get(word.lower(), value) if isinstance(word, str) else value
 
 
-def choice(word: str) -> str:
+def without_prefix[Address](parse: Callable[[str], Address]) -> Callable[[str], Address]:
+    """Return a parser that also accepts a prefix length or netmask. network_rules.py compares it with the subnet."""
+
+    def parse_address(text: str) -> Address:
+        with suppress(ValueError):
+            ip_interface(text)  # an invalid prefix stays, for the parser's error
+            text = text.partition("/")[0]
+        return parse(text)
+
+    return parse_address
+
+
+def choice(words: Sequence[str], value: object) -> object:
     """Return the usual spelling of a word in a list of choices, such as amd64 for X86_64."""
-    return _OTHER_NAMES.get(word.lower(), word.lower())
+    if not isinstance(value, str) or value in words:
+        return value
+    letters = _letters(value)
+    return next((word for word in words if _letters(word) == _OTHER_NAMES.get(letters, letters)), value)
+
+
+def _letters(word: str) -> str:
+    return re.sub("[-_ ]", "", word.lower())

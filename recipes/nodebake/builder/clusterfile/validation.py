@@ -24,6 +24,7 @@ from nodebake.builder.clusterfile import (
     backup_mount,
     chart_rules,
     fields,
+    free_ranges,
     image_rules,
     ipv6_rules,
     local_packages,
@@ -160,6 +161,7 @@ class _Rules:
         self._report(ipv6_rules.findings(spec, machines))
         for machine in first_of_each_entry(machines):
             self._report(network_rules.findings(spec, machine))
+            self._report(network_rules.prefix_findings(self.document, machine))
             self._report_netplan(netplan_rules.findings(machine.node.network), machine.loc)
         self._check_unique_values(machines)
         self._check_unique_items()
@@ -189,7 +191,6 @@ class _Rules:
         charts = tuple(self._charts())
         if self.errors:  # an error may be the reason why something is out of reach
             return None
-        self._report(reachability.findings(spec, machines))
         # Most settings have the same name in their group and in Cluster.
         groups = [group for _, group in spec if isinstance(group, schema.Section)]
         settings: dict[str, Any] = dict(chain(spec, *groups))
@@ -236,6 +237,7 @@ class _Rules:
         }
         settings |= {key: tuple(value) for key, value in settings.items() if isinstance(value, list)}
         cluster = Cluster(**{field.name: settings[field.name] for field in dataclasses.fields(Cluster)})
+        self._report(reachability.findings(spec, self.document, cluster, machines))
         self._check_addons(cluster, machines)
         self._report(backup_mount.findings(cluster))
         return None if self.errors else dataclasses.replace(cluster, warnings=tuple(self.warnings))
@@ -365,7 +367,7 @@ class _Rules:
         subnets = [subnet, *(extra.subnet for extra in entry.extra_networks)]
         gateway = specific.gateway
         if gateway:
-            self._check_shared_host("the gateway", gateway, subnets, *loc, "machineNetwork", "gateway")
+            self._check_gateway(gateway, subnets, entry, *loc, "machineNetwork", "gateway")
         elif shared.gateway and subnet == shared.subnet and any(shared.gateway in network for network in subnets):
             gateway = shared.gateway
         make_network = partial(
@@ -452,6 +454,16 @@ class _Rules:
         self.error(problem, f"Use one of {network[1]} to {network[-2]}.", *loc)
         return False
 
+    def _check_gateway(
+        self, address: IPv4Address, networks: Sequence[IPv4Network], entry: NodeEntry | Pool | None, *loc: str | int
+    ) -> None:
+        if any(address in network for network in networks):
+            self._check_shared_host("the gateway", address, networks, *loc)
+        else:
+            problem = f"the gateway {address} is not in {' or '.join(map(str, networks[:5]))}"
+            remedy = network_rules.remedy_for_router(self.spec, entry, IPv4Network("0.0.0.0/0"), address)
+            self.error(problem, remedy, *loc)
+
     def _check_shared_host(
         self, title: str, address: IPv4Address, networks: Sequence[IPv4Network], *loc: str | int
     ) -> None:
@@ -496,16 +508,16 @@ class _Rules:
             if shared.gateway and shared.subnet.prefixlen <= 30:
                 extras = [extra.subnet for entry in (*spec.nodes, *spec.pools) for extra in entry.extra_networks]
                 subnets = list(dict.fromkeys([shared.subnet, *extras]))
-                self._check_shared_host("the gateway", shared.gateway, subnets, "machineNetwork", "gateway")
+                self._check_gateway(shared.gateway, subnets, None, "machineNetwork", "gateway")
         for node, loc, _ in first_of_each_entry(machines):
             networks.setdefault(node.network.addresses[0].network, (*loc, "machineNetwork", "subnet"))
         for network, loc in networks.items():
-            for key, reserved in (("podSubnet", pods), ("serviceSubnet", services)):
+            for key, reserved in free_ranges.inside(spec).items():
                 if network.overlaps(reserved):
-                    self.error(f"{network} overlaps {key} {reserved}", "Give each network its own range.", *loc)
+                    self.error(f"{network} overlaps {key} {reserved}", free_ranges.remedy(spec, key, network), *loc)
         if services.overlaps(pods):
             problem = f"serviceSubnet {services} overlaps podSubnet {pods}"
-            self.error(problem, "Give each network its own range.", "networking", "serviceSubnet")
+            self.error(problem, free_ranges.remedy(spec, "serviceSubnet", pods), "networking", "serviceSubnet")
         if not 12 <= services.prefixlen <= 28:
             problem = f"serviceSubnet must be a network from /12 to /28, got {services}"
             self.error(problem, "Write a network like 10.96.0.0/16.", "networking", "serviceSubnet")

@@ -17,7 +17,7 @@ from typing import Any
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from nodebake.builder.clusterfile import fields, ssh_keys, validation
+from nodebake.builder.clusterfile import fields, free_ranges, schema, ssh_keys, validation
 from nodebake.builder.clusterfile.fields import Malformed
 from nodebake.builder.util import atomic, portable_yaml, text_files
 from nodebake.builder.util.errors import BakeError, BakeErrors, Location, os_errors, printable, single_errors
@@ -25,9 +25,6 @@ from nodebake.builder.util.errors import BakeError, BakeErrors, Location, os_err
 TEMPLATES = Path(__file__).with_name("site_files")
 IGNORED = ("/build/", "/.venv/", "__pycache__/")  # lines of .gitignore; the secret store has its own
 MAX_WORKERS = 240  # with the control planes, they fit into a pod network of the size /16
-# The first of each list that does not overlap the machines' network is used.
-POD_SUBNETS = ("10.244.0.0/16", "172.20.0.0/16")
-SERVICE_SUBNETS = ("10.96.0.0/16", "172.21.0.0/16")
 
 
 def _count(lowest: int, highest: int) -> Callable[[str], int]:
@@ -166,12 +163,15 @@ def _render(values: Mapping[str, Any]) -> dict[str, str]:
     first_control_plane, first_worker = _first_addresses(
         subnet, values["gateway"], values["controlPlanes"], values["workers"]
     )
+    defaults = schema.Networking.model_validate({})
+    used = [subnet, *(values["ntp"] or ())]
+    pod_subnet = free_ranges.choose(defaults.pod_subnet, used)
     context = {
         **values,
         "first_control_plane": first_control_plane,
         "first_worker": first_worker,
-        "pod_subnet": _free_subnet(POD_SUBNETS, subnet),
-        "service_subnet": _free_subnet(SERVICE_SUBNETS, subnet),
+        "pod_subnet": pod_subnet,
+        "service_subnet": free_ranges.choose(defaults.service_subnet, [*used, pod_subnet]),
     }
     environment = Environment(  # noqa: S701 - the output is not HTML
         loader=FileSystemLoader(TEMPLATES), undefined=StrictUndefined, trim_blocks=True, keep_trailing_newline=True
@@ -195,10 +195,6 @@ def _first_addresses(
         f"cannot create a site: {subnet} has no room for {control_planes + workers} machines in a row",
         remedy="choose a larger network, or start with fewer machines and add the others to the cluster file",
     )
-
-
-def _free_subnet(candidates: Sequence[str], subnet: IPv4Network) -> str:
-    return next((text for text in candidates if not IPv4Network(text).overlaps(subnet)), candidates[0])
 
 
 def _scalar(text: str) -> str:

@@ -3,13 +3,12 @@
 A role has a daemon if the role gets the daemon's tree of overlays/. Answers need no rules of their own.
 """
 
-import json
 from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Address, IPv6Address
 from typing import NamedTuple
-from urllib.parse import urlsplit
 
 from nodebake.builder import addons
+from nodebake.builder.model import servers
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.render.overlays import trees_of
 from nodebake.builder.report.machines import ROLES, address_runs, by_role, grouped, without_denied
@@ -17,9 +16,6 @@ from nodebake.protocol.images.image_names import server_of
 from nodebake.protocol.machine import ports
 from nodebake.protocol.machine.ports import Port
 
-_BOTH = "TCP, UDP"
-_DNS = Port(_BOTH, 53, "DNS")
-_NFS = Port("TCP", 2049, "backups (NFS 4)")
 _SSH = Port("TCP", 22, "SSH")
 _PODS = "pods"
 _VIRTUAL_IP = "virtual IP"
@@ -99,30 +95,11 @@ def inbound(cluster: Cluster) -> Iterator[Rule]:
 
 def outbound(cluster: Cluster) -> Iterator[Rule]:
     """Yield the connections to the servers that the cluster file names."""
-    kubelets = _groups_of(cluster.kubelets)
     if cluster.load_balancer == "external":
-        yield _to_url(f"//{cluster.balancer_endpoint}", ports.API, kubelets)
-    if cluster.ntp:
-        yield Rule(ports.NTP, _groups_of(cluster.nodes), cluster.ntp)
-    for servers, nodes in grouped(cluster.nodes, lambda node: node.network.nameservers).items():
-        if servers:
-            yield Rule(_DNS, _groups_of(nodes), list(map(str, servers)))
-    if collector := cluster.log_collector:
-        yield Rule(Port("TCP", collector.server.port, "syslog"), _groups_of(cluster.nodes), [collector.server.host])
-    for server in cluster.dns_upstream:
-        yield _to_url(f"//{server}", _DNS._replace(purpose="DNS for pods"), kubelets)
-    if cluster.payload_server and cluster.fetching:
-        yield _to_web_server(cluster.payload_server, "payloads", _groups_of(cluster.fetching))
-    if cluster.backup_target and cluster.backup_target.url:
-        yield _to_web_server(cluster.backup_target.url, "backups", _with_tree(cluster, "backup-target"))
-    if cluster.backup_target and cluster.backup_target.nfs:
-        yield _to_url(f"//{cluster.backup_target.host}", _NFS, _with_tree(cluster, "backup-target"))
-    for registry in cluster.registries:
-        for url in (*registry.mirrors, f"https://{server_of(registry.host)}"):
-            yield _to_web_server(url, f"images of {registry.host}", kubelets)
-    for entry in json.loads(cluster.settings.authentication or "{}").get("jwt", ()):
-        url = entry["issuer"].get("discoveryURL") or entry["issuer"]["url"]
-        yield _to_web_server(url, "OIDC", _groups_of(cluster.control_planes))
+        yield _to_server(str(cluster.balancer_endpoint), ports.API, cluster.kubelets)
+    for server in servers.of_cluster(cluster):
+        if server.clients:
+            yield from (_to_server(address, server.port, server.clients) for address in server.addresses)
 
 
 def _further_ranges(nodes: Sequence[Node]) -> list[str]:
@@ -146,10 +123,6 @@ def _with_tree(cluster: Cluster, tree: str) -> list[str]:
     return [f"{ROLES[role]}s" for role in by_role(cluster.nodes) if tree in trees_of(cluster, role)]
 
 
-def _to_web_server(url: str, purpose: str, sources: Sequence[str]) -> Rule:
-    return _to_url(url, Port("TCP", 80 if urlsplit(url).scheme == "http" else 443, purpose), sources)
-
-
-def _to_url(url: str, default: Port, sources: Sequence[str]) -> Rule:
-    parts = urlsplit(url)
-    return Rule(default._replace(number=parts.port or default.number), sources, [parts.hostname or ""])
+def _to_server(address: str, default: Port, clients: Sequence[Node]) -> Rule:
+    host, number = servers.host_and_port(address)
+    return Rule(default._replace(number=number or default.number), _groups_of(clients), [server_of(host)])

@@ -108,7 +108,7 @@ def test_the_build_host_and_apt_get_pem(tmp_path, pem):
 
 def test_an_issuers_ca_is_cleaned_and_checked(tmp_path, pem):
     def with_ca(text):
-        issuer = {"url": "https://sso.test", "certificateAuthority": text}
+        issuer = {"url": "https://192.168.10.2", "certificateAuthority": text}
         return cluster(f"kubernetes: {json.dumps({'apiServer': {'authentication': {'jwt': [{'issuer': issuer}]}}})}")
 
     loaded = load(tmp_path, with_ca(pem.replace("\n", " ")))

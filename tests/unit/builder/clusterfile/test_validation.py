@@ -90,8 +90,8 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
         node("machineNetwork: {gateway: 10.0.0.1}"),
         8,
         77,
-        "the gateway 10.0.0.1 is not a host address in 192.168.10.0/24",
-        "one of",
+        "the gateway 10.0.0.1 is not in 192.168.10.0/24",
+        "on-link: true",
     ),
     "address is the gateway": (
         node("machineNetwork: {gateway: 192.168.10.12}"),
@@ -120,9 +120,9 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
         8,
         29,
         "10.244.8.0/24 overlaps podSubnet 10.244.0.0/16",
-        "its own",
+        "set networking.serviceSubnet",
     ),
-    "overlap with machines": ("networking: {podSubnet: 192.168.0.0/16}", 2, 26, "overlap", "its own"),
+    "overlap with machines": ("networking: {podSubnet: 192.168.0.0/16}", 2, 26, "overlap", "set networking.podSubnet"),
     "services too wide": (
         "networking: {serviceSubnet: 10.96.0.0/11}",
         8,
@@ -378,7 +378,7 @@ OUT_OF_REACH: dict[str, tuple[str, str, tuple[int, int], str, str]] = {
         f"{ROUTED}, ntp: [10.96.0.9]",
         "",
         (2, 89),
-        "only inside the running cluster",
+        "which the cluster routes itself",
         "outside",
     ),
     "payload server by name": (
@@ -421,7 +421,7 @@ OUT_OF_REACH: dict[str, tuple[str, str, tuple[int, int], str, str]] = {
         "",
         (2, 97),
         "the DNS server 10.96.0.10 is in serviceSubnet 10.96.0.0/16",
-        "outside the cluster",
+        "set networking.serviceSubnet",
     ),
     "name server at the broadcast address": (
         f"{SERVED}, nameservers: [192.168.10.255]",
@@ -435,7 +435,7 @@ OUT_OF_REACH: dict[str, tuple[str, str, tuple[int, int], str, str]] = {
         "networking: {dnsUpstream: [192.168.10.2, '10.96.0.10:53']}",
         (8, 42),
         "CoreDNS would forward to itself",
-        "outside the cluster",
+        "set networking.serviceSubnet",
     ),
     "DNS upstream in the pods' network": (
         ROUTED,
