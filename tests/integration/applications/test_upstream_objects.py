@@ -76,16 +76,15 @@ def test_a_rendered_chart_is_accepted_after_the_remedies(chart: str, hook: str, 
     assert {item["metadata"]["namespace"] for item in loaded if item["kind"] == "Deployment"} == {"app"}
 
 
-def test_the_kinds_of_the_addons_are_those_of_their_definitions(tmp_path: Path) -> None:
+def test_the_groups_of_the_addons_are_those_of_their_definitions(tmp_path: Path) -> None:
     host = Host(tmp_path)
     build_host = host.create_build(host.file("c.yaml")).host
     components = {name: component for name, component in load_components().items() if component.definitions}
     defined = definitions.read(
         definitions.obtain(component, build_host, released=False) for component in components.values()
     )
-    with_kinds = {addon: addon.kinds for addon in addons.ALL if addon.kinds}
+    with_kinds = [addon for addon in addons.ALL if addon.group]
     assert set(defined) == {addon.component for addon in with_kinds}
-    for addon, names in with_kinds.items():
-        listed = {(version, kind) for version in names for kind in names[version].split()}
-        assert listed == kinds.defined_by(defined[addon.component])
+    for addon in with_kinds:
+        assert {item["spec"]["group"] for item in defined[addon.component]} == {addon.group}
         assert kinds.cluster_scoped(defined[addon.component]) == kinds.cluster_scoped([])

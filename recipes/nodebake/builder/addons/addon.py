@@ -35,7 +35,7 @@ class Addon:
         objects: Returns its Kubernetes objects.
         is_replaced_by: Returns whether an operator's object belongs to another installation of the component.
         findings: Yields errors and warnings about the cluster file. It also runs for a disabled add-on.
-        kinds: API version -> its custom kinds, separated by spaces. Their definitions are known only after a download.
+        group: The API group of its custom kinds. The kinds depend on the version, and are known only after a download.
         control_plane_images: Images that workers never run, so that a stolen worker does not get their permissions.
         shell_images: Names of further images, which contain only BusyBox's shell.
         node_ports: Ports that nodes open to each other.
@@ -50,7 +50,7 @@ class Addon:
     objects: Callable[[Inputs], list[Object]]
     is_replaced_by: Callable[[Object], bool]
     findings: Callable[[Cluster, Declaration], Iterable[Finding]] = field(default=lambda cluster, declaration: ())
-    kinds: Mapping[str, str] = field(default_factory=dict)
+    group: str | None = None
     control_plane_images: tuple[str, ...] = ()
     shell_images: tuple[str, ...] = ()
     node_ports: tuple[Port, ...] = ()

@@ -12,13 +12,7 @@ ADDON = Addon(
     objects=objects.objects,
     is_replaced_by=objects.is_replaced_by,
     findings=rules.findings,
-    kinds={
-        "metallb.io/v1beta1": (
-            "BFDProfile BGPAdvertisement BGPPeer Community ConfigurationState IPAddressPool L2Advertisement"
-            " ServiceBGPStatus ServiceL2Status"
-        ),
-        "metallb.io/v1beta2": "BGPPeer",
-    },
+    group="metallb.io",
     control_plane_images=(objects.CONTROLLER,),
     node_ports=(Port("TCP, UDP", 7946, "MetalLB's speakers"),),
 )

@@ -12,9 +12,6 @@ ADDON = Addon(
     objects=objects.objects,
     is_replaced_by=objects.is_replaced_by,
     findings=rules.findings,
-    kinds={
-        "gateway.networking.k8s.io/v1": "BackendTLSPolicy GRPCRoute Gateway GatewayClass HTTPRoute",
-        "gateway.networking.k8s.io/v1beta1": "Gateway GatewayClass HTTPRoute ReferenceGrant",
-    },
+    group=objects.GATEWAY,
     service_ports=tuple(Port("TCP", number, "ingress") for number in objects.PORTS.values()),
 )

@@ -9,7 +9,7 @@ from nodebake.builder.util.compact_json import Object
 
 NAME = "traefik"
 HOME = "nodebake-ingress"
-_GATEWAY = "gateway.networking.k8s.io"
+GATEWAY = "gateway.networking.k8s.io"
 _WITH_STATUS: tuple[str, ...] = ("backendtlspolicies", "gatewayclasses", "gateways", "grpcroutes", "httproutes")
 _WITH_STATUS += ("listenersets", "tcproutes", "tlsroutes", "udproutes")  # for later minor versions of Traefik
 PORTS = {"web": 80, "websecure": 443}  # the same in the pod, because Traefik compares them with a Gateway's ports
@@ -27,8 +27,8 @@ def objects(inputs: Inputs) -> list[Object]:
         rule("discovery.k8s.io", "endpointslices", READ),
         rule("networking.k8s.io", "ingressclasses ingresses", READ),
         rule("networking.k8s.io", "ingresses/status", "update"),
-        rule(_GATEWAY, " ".join([*_WITH_STATUS, "referencegrants"]), READ),
-        rule(_GATEWAY, " ".join(f"{kind}/status" for kind in _WITH_STATUS), "update"),
+        rule(GATEWAY, " ".join([*_WITH_STATUS, "referencegrants"]), READ),
+        rule(GATEWAY, " ".join(f"{kind}/status" for kind in _WITH_STATUS), "update"),
     ]
     arguments = [
         "--global.checkNewVersion=false",
@@ -58,7 +58,7 @@ def objects(inputs: Inputs) -> list[Object]:
         *parts.deployment(HOME, main, replicas, securityContext={"sysctls": [LOW_PORTS]}),
         resource("v1", "Service", NAME, namespace=HOME, spec=service),
         parts.as_default(resource("networking.k8s.io/v1", "IngressClass", NAME, spec=ingress_class)),
-        resource(f"{_GATEWAY}/v1", "GatewayClass", NAME, spec={"controllerName": "traefik.io/gateway-controller"}),
+        resource(f"{GATEWAY}/v1", "GatewayClass", NAME, spec={"controllerName": "traefik.io/gateway-controller"}),
     ]
 
 

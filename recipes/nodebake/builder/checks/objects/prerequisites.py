@@ -25,13 +25,13 @@ _CHART_GROUPS: Final = ("helm.cattle.io", "helm.k0sproject.io")  # their control
 _OBSOLETE_HOOK: Final = "crd-install"  # only Helm 2 knew it, and installed such a definition like any other object
 
 
-def check(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWarning]:
+def check(cluster: Cluster, rendered: Sequence[Manifest] | None = None) -> list[BakeWarning]:
     """Check that the cluster can apply the objects of extraObjects and helmCharts.
 
     Args:
         cluster: The cluster with its extraObjects.
-        rendered: The objects of helmCharts. They may be hooks, because Helm installs them. release_errors() checks
-            their kinds.
+        rendered: The objects of helmCharts, and the add-ons' definitions. They may be hooks, because Helm installs
+            them. release_errors() checks their kinds. With None, every kind in an enabled add-on's API group passes.
 
     Returns:
         The warnings from reading the manifests, and one for each kind whose definition a controller may create later.
@@ -40,8 +40,8 @@ def check(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWarni
         BakeErrors: One error for each invalid object, hook, missing Namespace and missing kind, with file and line.
     """
     applied, warnings = operator_objects.read(cluster.extra_objects)
-    manifests = [*applied, *rendered]
-    supply = _Supply(cluster, [manifest.content for manifest in manifests])
+    manifests = [*applied, *(rendered or ())]
+    supply = _Supply(cluster, [manifest.content for manifest in manifests], has_definitions=rendered is not None)
     errors = [*_hooks(applied), *_missing_namespaces(manifests, supply)]
     for (api_version, kind), users in _undefined_kinds(applied, supply).items():
         # The operators of Calico and KubeVirt define kinds when they run. A similar kind suggests a typing mistake.
@@ -81,7 +81,7 @@ def release_errors(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[
 
 
 def serves(cluster: Cluster, api_version: str, kind: str, objects: Sequence[Object]) -> bool:
-    """Return whether these objects or an add-on define a custom kind."""
+    """Return whether these objects define a custom kind."""
     return _Supply(cluster, objects).serves(api_version, kind)
 
 
@@ -89,26 +89,29 @@ class _Supply:
     """The namespaces and the custom kinds that a cluster will have.
 
     Args:
-        cluster: The cluster, whose add-ons bring namespaces and kinds too.
+        cluster: The cluster, whose add-ons bring namespaces too.
         objects: All objects that the operator installs. Their order does not matter.
+        has_definitions: Whether the objects include the add-ons' definitions.
 
     Attributes:
         namespaces: Names of the namespaces.
         cluster_scoped: API group and kind of the kinds without a namespace.
         kinds: API version and kind of the custom resources.
+        unknown_groups: API groups of the add-ons whose definitions are not among the objects.
         aggregated: API versions that an APIService serves. Their kinds are unknown on the build host.
+        absent_addons: API group -> key, for the disabled add-ons.
         definers: Namespace and name of the service accounts that may create CustomResourceDefinitions.
     """
 
-    def __init__(self, cluster: Cluster, objects: Sequence[Object]) -> None:
+    def __init__(self, cluster: Cluster, objects: Sequence[Object], *, has_definitions: bool = True) -> None:
         self.namespaces = {*_SYSTEM_NAMESPACES, *_names(objects, "", "Namespace")}
         self.namespaces |= {chart.namespace for chart in cluster.helm_charts}
         self.cluster_scoped = kinds.cluster_scoped(objects)
         self.kinds = kinds.defined_by(objects)
-        for addon in addons.installed(cluster, objects):
-            self.namespaces.add(addon.namespace)
-            for api_version, names in addon.kinds.items():
-                self.kinds |= {(api_version, kind) for kind in names.split()}
+        installed = addons.installed(cluster, objects)
+        self.namespaces |= {addon.namespace for addon in installed}
+        self.unknown_groups = set() if has_definitions else {addon.group for addon in installed}
+        self.absent_addons = {addon.group: addon.key for addon in addons.ALL if not addon.is_enabled(cluster)}
         services = [name.partition(".") for name in _names(objects, "apiregistration.k8s.io", "APIService")]
         self.aggregated = {f"{group}/{version}" for version, _, group in services}
         rights = [item for item in objects if kinds.group_kind(item)[0] == "rbac.authorization.k8s.io"]
@@ -118,7 +121,8 @@ class _Supply:
         )
 
     def serves(self, api_version: str, kind: str) -> bool:
-        return (api_version, kind) in self.kinds or api_version in self.aggregated
+        is_unknown = api_version.partition("/")[0] in self.unknown_groups
+        return is_unknown or (api_version, kind) in self.kinds or api_version in self.aggregated
 
     def similar_kind(self, api_version: str, kind: str) -> str | None:
         """Return the defined kind of the same API group whose name is equal or nearly so, with its versions."""
@@ -174,9 +178,8 @@ def _remedy_for_kind(api_version: str, kind: str, supply: _Supply) -> str:
     if api_version.partition("/")[0] in _CHART_GROUPS:
         return "remove the object, and list the chart with its values in helmCharts"
     remedy = "add the CustomResourceDefinition to extraObjects (helm template needs --include-crds)"
-    for addon in addons.ALL:
-        if kind in addon.kinds.get(api_version, "").split():
-            return f"enable addons.{addon.key} in the cluster file, or {remedy}"
+    if key := supply.absent_addons.get(api_version.partition("/")[0]):
+        return f"enable addons.{key} in the cluster file, or {remedy}"
     if similar := supply.similar_kind(api_version, kind):
         return f"Did you mean {similar}? Otherwise {remedy}"
     return remedy

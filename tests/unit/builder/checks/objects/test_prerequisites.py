@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from nodebake.builder.checks.objects import prerequisites
+from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster, ManifestFile
 from nodebake.builder.model.resources import RBAC, resource, rule
 from nodebake.builder.render import operator_objects
@@ -21,6 +22,7 @@ IN_SHOP = resource("v1", "ConfigMap", "settings", namespace="shop")
 WIDGETS = samples.definition("example.com", "Widget")
 WIDGET = resource("example.com/v1", "Widget", "a")
 ROUTE = resource("gateway.networking.k8s.io/v1", "HTTPRoute", "web")
+TLS_ROUTE = {**ROUTE, "kind": "TLSRoute"}
 
 
 def hook(value: str) -> Object:
@@ -64,6 +66,7 @@ ACCEPTED: dict[str, tuple[list[Object], dict[str, Any]]] = {
     "namespaces of Kubernetes": ([SETTINGS, resource("v1", "ConfigMap", "a", namespace="kube-public")], {}),
     "namespace of an add-on": ([resource("v1", "ConfigMap", "a", namespace="nodebake-metrics")], {"metrics": True}),
     "kind of an add-on": ([ROUTE], {"ingress": True}),
+    "kind of a later version of an add-on": ([TLS_ROUTE], {"ingress": True}),
     "ignored namespace": ([resource(f"{RBAC}/v1", "ClusterRole", "a", namespace="nowhere")], {}),
     "aggregated API": ([WIDGET, resource("apiregistration.k8s.io/v1", "APIService", "v1.example.com")], {}),
     "hook of Helm 2": ([hook("crd-install")], {}),
@@ -111,6 +114,14 @@ def test_errors_have_their_file_and_line(objects: list[Object], line: int, messa
     [error] = caught.value.errors
     assert str(error.where) == f"{tmp_path}/m.json:{line}"
     assert message in str(error)
+
+
+def test_the_obtained_definitions_of_an_addon_decide_about_its_kinds(tmp_path: Path) -> None:
+    obtained = [Manifest(samples.definition("gateway.networking.k8s.io", "TLSRoute"), "the add-on ingress")]
+    assert prerequisites.check(cluster_with(tmp_path, [TLS_ROUTE], ingress=True), obtained) == []
+    with pytest.raises(BakeErrors, match="defines HTTPRoute") as caught:
+        prerequisites.check(cluster_with(tmp_path, [ROUTE], ingress=True), obtained)
+    assert "enable addons" not in str(caught.value)
 
 
 def test_a_definition_that_a_controller_may_create_is_a_warning(tmp_path: Path) -> None:
