@@ -9,6 +9,7 @@ from functools import partial
 
 from nodebake.builder.commands.arguments import argument, command_line, is_update, read_build, requested_machines
 from nodebake.builder.commands.lab import LabCommands
+from nodebake.builder.site import stored_files
 from nodebake.builder.tasks.debian_versions import lock_debian_versions
 from nodebake.builder.tasks.doit_plugin.site import ensure_main
 from nodebake.builder.tasks.doit_plugin.tasks import Task, Tasks, action, task, tasks
@@ -69,7 +70,8 @@ def task__stops() -> Task:
     checks = [f"charts:{charts.name(key)}" for key in charts.keys()]  # noqa: SIM118 - not a dictionary
     to_install = [] if is_update() else machines("node", "disk", needed_by=["lab"])
     check = action(check_stops, build, build.cluster.nodes if to_install is None else to_install)
-    return {"actions": [check], "task_dep": ["_store", *checks], "uptodate": [False]}
+    keep = action(stored_files.keep, build)  # only a file that has passed the checks replaces the stored copy
+    return {"actions": [check, keep], "task_dep": ["_store", *checks], "uptodate": [False]}
 
 
 def task__debian() -> Task:

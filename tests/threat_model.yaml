@@ -363,6 +363,8 @@ A workload attacks the host of a rehearsal:
   - unit/builder/site/test_earlier.py::test_the_repositorys_configuration_runs_no_command
 
 The cluster file is malicious:
+  - integration/sites/test_stored_files.py::test_a_stored_file_serves_only_its_own_setting
+  - integration/sites/test_stored_files.py::test_another_download_host_gets_no_stored_password
   - unit/builder/clusterfile/test_base_file.py::test_a_base_must_be_a_file
   - integration/security/test_hostile_clusterfile.py::test_any_text_in_a_field
   - integration/security/test_hostile_clusterfile.py::test_any_text_without_quotes

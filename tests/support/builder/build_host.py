@@ -9,7 +9,8 @@ from typing import Any
 
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.credentials import store
-from nodebake.builder.site import history, lock_file
+from nodebake.builder.credentials.store_key import Key
+from nodebake.builder.site import history, lock_file, stored_files
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian.apt import Deb
@@ -43,19 +44,21 @@ class Host:
         """Return a build. `fields` are further attributes of Build."""
         store_dir = secrets or store.default_directory(file)
         accepted = frozenset(filter(None, accept.split(",")))
-        cluster = validation.load(file, now=NOW)
+        stored = stored_files.Source(file, store_dir, fields.pop("key", Key()), accepted, may_ask=True)
+        cluster = validation.load(file, now=NOW, stored=stored)
         choices = lock_file.of(cluster) if cluster.base_file else lock_file.beside(file)
         progress = Lines(cluster.acknowledged_warnings)
         build_host = BuildHost(build=self.root / "build", progress=progress, choices=choices, accepted=accepted)
         build_host.site = cluster.name if cluster.base_file else ""
         build_host.hosts = cluster.download_hosts
         build_host.named_hosts = known_hosts.named_in(cluster)
-        return Build(cluster, build_host, store_dir, NOW, **fields)
+        return Build(cluster, build_host, store_dir, NOW, stored.key, **fields)
 
     def record(self, file: Path, secrets: Path | None = None, **arguments: Any) -> Build:
         """Run the first step of a build, and record its generation. The arguments are those of create_build()."""
         build = self.create_build(file, secrets, **arguments)
         prepare_build(build)
+        stored_files.keep(build)
         history.recorded(build)
         return build
 
@@ -63,6 +66,7 @@ class Host:
         """Like record(), but as `doit update`, which reads the site's receipt."""
         build = self.create_build(file, **arguments)
         prepare_build(build, is_update=True)
+        stored_files.keep(build)
         history.recorded(build)
         return build
 

@@ -1,6 +1,7 @@
 """Read and check the machines' settings of the cluster, and merge those of a node or pool into them."""
 
 import re
+import stat
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
@@ -11,7 +12,7 @@ from nodebake.builder.clusterfile.schema import FileEntry, OperatingSystem, Sysl
 from nodebake.builder.model.cluster import LogCollector, Role
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.machine import DataDisk, MachineSettings, OperatorFile, can_be_enabled
-from nodebake.builder.util import certificate_files, machine_content
+from nodebake.builder.util import certificate_files, literal_secrets, machine_content
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.protocol import paths
@@ -19,6 +20,7 @@ from nodebake.protocol.artifacts.installer_settings import DiskRule, is_persiste
 
 MAX_BYTES: Final = 1 << 20  # of all files of a machine. Each machine has its own copy in an update bundle.
 MAX_TOTAL_BYTES: Final = 64 << 20  # of all these copies. A control plane that catches up reads at most 256 MiB.
+_ONLY_ROOT: Final = (0o400, 0o600)
 # A directory, the program that reads it, the names that the program reads there, and these names in words
 _READ_NAMES: Final = (
     (r"/etc/containerd/conf\.d", "containerd", r".*\.toml", "that ends in .toml"),
@@ -58,16 +60,24 @@ class MachineRules:
         spec: The settings of the cluster.
         find_file: Called with a name from the cluster file and the steps to its place. It returns the path of the
             readable file, or reports an error and returns None.
+        find_secret_file: Called like find_file, but with NamedFile.setting first. It also looks in the secret store.
         check_links: Called like find_file. It reports an error if a supplier may have redirected the name.
 
     Attributes:
         findings: The errors and warnings so far.
+        secrets: The source of a secret file -> description of its content.
     """
 
     def __init__(
-        self, spec: OperatingSystem, find_file: Callable[..., Path | None], check_links: Callable[..., object]
+        self,
+        spec: OperatingSystem,
+        find_file: Callable[..., Path | None],
+        find_secret_file: Callable[..., Path | None],
+        check_links: Callable[..., object],
     ) -> None:
         self.findings: list[Finding] = []
+        self.secrets: dict[Path, str] = {}
+        self._find_secret_file = find_secret_file
         self._spec = spec
         self._find_file = find_file
         self._check_links = check_links
@@ -200,35 +210,55 @@ class MachineRules:
                 place = (*loc, "path")
                 self.findings.append(Finding(problem, f"Use a name {rule}.", place, Kind.IGNORED_FILE, entry.path))
         self._check_links(entry.source, *loc, "source")
-        if source := self._source(entry.source, (*loc, "source")):
+        permissions = f"the permissions {entry.permissions:04o}" if entry.permissions else "no permissions"
+        setting = f"operatingSystem.files, {entry.path} with {permissions}"
+        source = self._find_secret_file(setting, entry.source, *loc, "source")
+        if source and self._is_allowed(source, entry.source, (*loc, "source")):
             try:
                 data = machine_content.read(source, entry.path)
             except BakeError as error:
                 self.findings.append(Finding.of(error, (*loc, "source")))
                 return
+            self._check_secrecy(entry, source, data, loc)
             mode = entry.permissions or machine_content.mode_of(data)
             yield OperatorFile(entry.path, data, mode, tuple(entry.restart))
 
+    def _check_secrecy(self, entry: FileEntry, source: Path, data: bytes, loc: Loc) -> None:
+        """Ask for the permissions of a file that seems to be secret. Git does not keep the mode of its source."""
+        source_mode = stat.S_IMODE(source.stat().st_mode)
+        is_private = not source_mode & stat.S_IROTH
+        is_searched = b"\0" not in data and entry.path != "/etc/nsswitch.conf"  # which has a line "passwd: files"
+        finding = next(literal_secrets.in_file(data.decode(errors="replace") if is_searched else ""), None)
+        if finding:
+            self.secrets[source] = f"{finding.description} (line {finding.line})"
+        elif entry.permissions in _ONLY_ROOT or (is_private and not (entry.permissions or 0) & stat.S_IROTH):
+            self.secrets[source] = f"the machines' private file {entry.path}"
+        if entry.permissions is None and (finding or is_private):
+            reason = f"contains {self.secrets[source]}" if finding else f"has the mode {source_mode:04o}"
+            public = machine_content.mode_of(data)
+            problem = f"cannot choose the permissions of {entry.path}: {entry.source} {reason}, so it may be secret"
+            remedy = f'Add permissions: "{public & 0o700:04o}" for a secret, or "{public:04o}" if anybody may read it.'
+            self.findings.append(Finding(problem, remedy, (*loc, "source")))
+
     def _certificates(self, name: str, loc: Loc, *, for_go: bool = True) -> list[bytes]:
-        path = self._source(name, loc)
+        path = self._find_file(name, *loc)
+        if not (path and self._is_allowed(path, name, loc)):
+            return []
         try:
-            certificates = certificate_files.certificates(path, for_go=for_go) if path else []
+            certificates = certificate_files.certificates(path, for_go=for_go)
         except BakeError as error:
             self.findings.append(Finding.of(error, loc))
             return []
         return [certificate_files.as_pem([certificate]) for certificate in certificates]
 
-    def _source(self, name: str, loc: Loc) -> Path | None:
-        """Return the path of a file that machines may get, or None after an error."""
-        path = self._find_file(name, *loc)
-        if path is None:
-            return None
+    def _is_allowed(self, path: Path, name: str, loc: Loc) -> bool:
+        """Return whether machines may get a file. Otherwise report an error."""
         if path.stat().st_size > MAX_BYTES:
             problem = f"{name} is larger than {MAX_BYTES} bytes"
             self.findings.append(Finding(problem, "Put large files into a container image.", loc))
-            return None
+            return False
         if certificate_files.has_private_key(path.read_bytes()):
             problem = f"cannot put {name} on the machines: it contains a private key"
             self.findings.append(Finding(problem, "Remove the key. Give keys to pods as Secrets.", loc))
-            return None
-        return path
+            return False
+        return True

@@ -1,7 +1,7 @@
 """List the manifests in a folder that extraObjects names."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -26,8 +26,13 @@ _RENDERED_BY: Final = {
 }
 
 
-def manifests_in(folder: Path, cluster_file: Path) -> tuple[list[Path], list[BakeWarning]]:
+def manifests_in(
+    folder: Path, cluster_file: Path, stored: Collection[Path] = ()
+) -> tuple[list[Path], list[BakeWarning]]:
     """Return the YAML and JSON files in a folder and its subfolders, sorted by name, and warnings about other entries.
+
+    Args:
+        stored: Files in the folder that the secret store has. They and the folder need not exist.
 
     Raises:
         Malformed: The folder cannot be read, has no manifests, or has files that must not be applied.
@@ -35,10 +40,10 @@ def manifests_in(folder: Path, cluster_file: Path) -> tuple[list[Path], list[Bak
     try:
         if cluster_file.resolve().is_relative_to(folder.resolve()):  # the secret store and build/ may be there too
             raise Malformed("it contains the cluster file", "Move the manifests into a directory of their own.")
-        entries = list(_walk(folder, folder))
+        entries = list(_walk(folder, folder)) if folder.exists() else []
     except OSError as error:
         raise Malformed(f"{error.filename}: {error.strerror}", "Make the directory readable.") from error
-    files = list(filter(_is_manifest, entries))
+    files = sorted(filter(_is_manifest, {*entries, *stored}))
     if not files:
         raise Malformed("it contains no manifest", f"Add files that end in {', '.join(_SUFFIXES)}, or remove it.")
     return files, [_warning(path) for path in entries if not (_is_manifest(path) or _NO_OBJECTS.fullmatch(path.name))]

@@ -40,18 +40,19 @@ class _Refused(Exception):
 
 
 def read(
-    kubernetes: Kubernetes, find_file: Callable[..., Path | None], now: datetime
+    kubernetes: Kubernetes, find_file: Callable[..., Path | None], find_key: Callable[..., Path | None], now: datetime
 ) -> tuple[PublicCertificate | None, list[Finding]]:
     """Return the certificate, if the cluster file has a usable one, and the errors and warnings.
 
     Args:
         find_file: Takes a name and its place in the cluster file. It returns the path, or None after an error.
+        find_key: Does the same for the private key.
     """
     entry = kubernetes.api_server.public_certificate
     if entry is None:
         return None, []
     cert_file = find_file(entry.cert_file, *_LOC, "certFile")
-    key_file = find_file(entry.key_file, *_LOC, "keyFile") if entry.key_file else None
+    key_file = find_key(entry.key_file, *_LOC, "keyFile") if entry.key_file else None
     ca_file = find_file(entry.ca, *_LOC, "ca")
     if not (cert_file and ca_file):
         return None, []

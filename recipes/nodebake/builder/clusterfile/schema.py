@@ -373,7 +373,8 @@ class FileEntry(Section):
     path: FilePath = Field(description="Absolute path of the file on the machine")
     source: Text = Field(description="File on the build host with the content")
     permissions: Permissions | None = Field(
-        None, description='Octal mode in quotes. Default: "0755" for a script or binary, otherwise "0644"'
+        None,
+        description='Octal mode in quotes. Required for a secret. Default: "0755" for a program, otherwise "0644"',
     )
     restart: list[Service] = Field([], max_length=MAX_ITEMS, description="Services to restart when the file changes")
 

@@ -8,7 +8,7 @@ import difflib
 import json
 import os
 import re
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 from functools import partial
@@ -71,8 +71,9 @@ from nodebake.builder.model.cluster import (
 )
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.lifetimes import Lifetimes
+from nodebake.builder.model.site_files import NamedFile, StoredFile, StoredFiles, StoredPath
 from nodebake.builder.util import certificate_files, links, text_files
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning, has_known_kind, similar_name
 from nodebake.protocol.images.image_names import server_of
@@ -91,20 +92,30 @@ _WARNING_NAMES: Final = (
 )
 
 
-def load(path: Path, *, now: datetime, fallback: Path | None = None, is_earlier: bool = False) -> Cluster:
+def load(
+    path: Path,
+    *,
+    now: datetime,
+    stored: StoredFiles | None = None,
+    fallback: Path | None = None,
+    is_earlier: bool = False,
+    skips_secrets: bool = False,
+) -> Cluster:
     """Read a cluster file.
 
     Args:
         now: The current time with a time zone, which installBy is compared with.
+        stored: Provides the secret files that this host lacks.
         fallback: The directory for the relative paths that lead to nothing from the cluster file's directory.
         is_earlier: True for an earlier state of the site. It cannot be edited, so it may acknowledge unknown warnings.
+        skips_secrets: Whether to leave out extraObjects and the other files that may be secret. A lab has no key.
 
     Raises:
         BakeError: If the file is not valid YAML.
         BakeErrors: With every violation of the schema or, if there is none, with every other error. Each error has its
             line and column.
     """
-    rules = _Rules(*schema.read(path), now, fallback)
+    rules = _Rules(*schema.read(path), now, fallback, stored, skips_secrets)
     if not is_earlier:
         rules.check_warning_names()
     cluster = rules.cluster()
@@ -116,8 +127,19 @@ def load(path: Path, *, now: datetime, fallback: Path | None = None, is_earlier:
 class _Rules:
     """Builds the Cluster, and collects errors and warnings."""
 
-    def __init__(self, spec: ClusterFile, document: Document, now: datetime, fallback: Path | None) -> None:
+    def __init__(
+        self,
+        spec: ClusterFile,
+        document: Document,
+        now: datetime,
+        fallback: Path | None,
+        stored: StoredFiles | None,
+        skips_secrets: bool,
+    ) -> None:
         self.fallback = fallback
+        self.stored = stored
+        self.skips_secrets = skips_secrets
+        self.named_files: list[NamedFile] = []
         self.spec = spec
         self.document = document
         self.now = now
@@ -125,7 +147,7 @@ class _Rules:
         self.denied = frozenset(spec.access.denied)
         self.errors: dict[Hashable, BakeError] = {}
         self.warnings: list[BakeWarning] = []
-        self.machine_rules = MachineRules(spec.operating_system, self._file, self._check_links)
+        self.machine_rules = MachineRules(spec.operating_system, self._file, self._secret_file, self._check_links)
 
     def error(self, problem: str, remedy: str, *loc: str | int, key: bool = False) -> None:
         """Report an error. The same remedy is given once at each place: thousands of machines may share a mistake."""
@@ -179,8 +201,9 @@ class _Rules:
         download_hosts = tuple(self._download_hosts())
         backup_target = self._backup_target()
         images = self._images()
-        manifests = tuple(self._manifests())
-        certificate, findings = public_certificate.read(spec.kubernetes, self._file, self.now)
+        manifests = () if self.skips_secrets else tuple(self._manifests())
+        find_key = partial(self._secret_file, "publicCertificate", secret="the key of publicCertificate")  # noqa: S106
+        certificate, findings = public_certificate.read(spec.kubernetes, self._file, find_key, self.now)
         self._report(findings)
         endorsements, findings = public_certificate.read_endorsements(
             spec.certificates.endorsements, self._file, self.now
@@ -233,6 +256,10 @@ class _Rules:
             "extra_objects": manifests,
             "helm_charts": charts,
             "has_helm": self.document.contains("helmCharts"),
+            "named_files": [
+                file._replace(secret=self.machine_rules.secrets.get(file.path, file.secret))
+                for file in self.named_files
+            ],
             "warnings": (),
         }
         settings |= {key: tuple(value) for key, value in settings.items() if isinstance(value, list)}
@@ -732,7 +759,7 @@ class _Rules:
 
     def _registry(self, entry: RegistryEntry, loc: Loc) -> Registry:
         ca = self._registry_ca(entry.ca, (*loc, "ca")) if entry.ca else ""
-        password = self._password_file(entry, loc)
+        password = self._password_file(entry, entry.host, loc)
         self._check_login(entry, loc)
         if password:
             self._check_mirrors(entry, loc)
@@ -753,8 +780,12 @@ class _Rules:
                 self._report([Finding.of(error, loc)])
         return ""
 
-    def _password_file(self, entry: RegistryEntry | schema.BackupTargetEntry, loc: Loc) -> Path | None:
-        password = self._file(entry.password_file, *loc, "passwordFile") if entry.password_file else None
+    def _password_file(self, entry: RegistryEntry | schema.BackupTargetEntry, host: str, loc: Loc) -> Path | None:
+        if not entry.password_file:
+            return None
+        setting = f"{'registries' if isinstance(entry, RegistryEntry) else 'backupTarget'}, {host}"
+        secret = f"the password for {host}"
+        password = self._secret_file(setting, entry.password_file, *loc, "passwordFile", secret=secret)
         self._check_password_links(entry.password_file, loc)
         if password:
             with self._reading():
@@ -780,7 +811,8 @@ class _Rules:
         elif not re.fullmatch(r"(/\w[\w.-]*)+/?", urlsplit(entry.url).path):
             remedy = "Write https://HOST/BUCKET or https://HOST/BUCKET/PREFIX, with letters, digits and ._- only."
             self.error(f"{entry.url} does not name a bucket", remedy, *loc, "url")
-        return BackupTarget(None, entry.url, entry.region, entry.username, self._password_file(entry, loc))
+        password = self._password_file(entry, urlsplit(entry.url or "").netloc, loc)
+        return BackupTarget(None, entry.url, entry.region, entry.username, password)
 
     def _download_hosts(self) -> Iterator[DownloadHost]:
         """Yield the entries of downloads.hosts. Their files may be missing, as on a build host inside the air gap."""
@@ -792,9 +824,13 @@ class _Rules:
                 remedy = f"Move the mirror's CA and login to an entry with host: {urlsplit(entry.mirror).netloc}."
                 self.error(problem, remedy, *loc, "mirror")
             ca = self._resolve(entry.ca, *loc, "ca") if entry.ca else None
-            password = self._resolve(entry.password_file, *loc, "passwordFile") if entry.password_file else None
-            self._check_password_links(entry.password_file, loc)
             host = server_of(entry.host.removesuffix(":443"))
+            password = None
+            if entry.password_file:
+                named = self._named(f"downloads.hosts, {host}", entry.password_file, (*loc, "passwordFile"))
+                self.named_files.append(named._replace(secret=f"the password for {host}"))
+                password = named.path
+            self._check_password_links(entry.password_file, loc)
             yield DownloadHost(host, self.document.place(*loc), entry.mirror, ca, entry.username, password)
 
     def _check_login(self, entry: RegistryEntry | schema.DownloadHostEntry, loc: Loc) -> None:
@@ -843,17 +879,27 @@ class _Rules:
             self._check_links(entry.path, *loc)
             names = [entry.path]
             folder = self._resolve(entry.path, *loc)
-            if folder.is_dir():
+            setting = f"extraObjects, namespace {entry.namespace}" if entry.namespace else "extraObjects"
+            stored = self._stored_in(setting, entry.path, loc)
+            if is_folder := bool(stored) or folder.is_dir():
                 try:
-                    files, warnings = manifests_in(folder, self.document.file)
+                    files, warnings = manifests_in(folder, self.document.file, stored)
                 except fields.Malformed as error:
                     self.error(f"cannot use the directory {entry.path}: {error.problem}", error.remedy, *loc)
                     continue
                 self.warnings += warnings
                 names = [str(entry.path / file.relative_to(folder)) for file in files]
             for name in names:
-                if path := self._file(name, *loc):
+                if path := self._secret_file(setting, name, *loc, is_in_directory=is_folder):
                     yield ManifestFile(path, entry.namespace, tuple(entry.ignore_images))
+
+    def _stored_in(self, setting: str, text: str, loc: Loc) -> list[Path]:
+        """Return the files that the secret store has for a setting below a directory, which may be missing."""
+        folder = self._resolve(text, *loc)
+        top = Path(self._name(text, loc))
+        files = {} if folder.is_file() else self._stored(text, loc, is_needed=not folder.exists())
+        names = [Path(name) for name, file in files.items() if setting in file.settings]
+        return [folder / name.relative_to(top) for name in names if top in name.parents]
 
     def _charts(self) -> Iterator[HelmChart]:
         findings = list(chart_rules.findings(self.spec))
@@ -861,7 +907,8 @@ class _Rules:
         for at, entry in enumerate(() if findings else self.spec.helm_charts):
             loc = ("helmCharts", at)
             file = self._local_chart(entry.chart, *loc, "chart") if chart_rules.is_file(entry) else None
-            values = tuple(self._values_files(entry.values_file, *loc, "valuesFile"))
+            setting = f"helmCharts, {entry.namespace}/{entry.name}"
+            values = tuple(self._values_files(setting, entry.values_file, *loc, "valuesFile"))
             where = self.document.place(*loc)
             source = (file, entry.repo, entry.version)
             signer = self._public_key(entry.signed_by, *loc, "signedBy") if entry.signed_by else None
@@ -890,10 +937,10 @@ class _Rules:
             self.error(f"the chart {text} contains the cluster file", "Move the chart into its own directory.", *loc)
         return folder
 
-    def _values_files(self, names: Sequence[str], *loc: str | int) -> Iterator[Path]:
+    def _values_files(self, setting: str, names: Sequence[str], *loc: str | int) -> Iterator[Path]:
         for at, name in enumerate(names):
             self._check_links(name, *loc, at)
-            if path := self._file(name, *loc, at):
+            if path := self._secret_file(setting, name, *loc, at):
                 with self._reading():
                     if line := chart_rules.line_of_sops(text_files.read(path, "the values file")):
                         problem = f"cannot use {name}: SOPS has encrypted it (line {line}), and Helm does not decrypt"
@@ -915,6 +962,44 @@ class _Rules:
             problem = f"cannot use {text}: {link} is a link that is broken or leaves its directory"
             self.error(problem, "If you mean the link's target, write the target's path here.", *loc)
         return link is None
+
+    def _secret_file(
+        self, setting: str, text: str, *loc: str | int, secret: str = "", is_in_directory: bool = False
+    ) -> Path | None:
+        """Return a file as _file() does, but also look in the secret store. The other arguments are NamedFile's."""
+        if self.skips_secrets:
+            return None
+        named = self._named(setting, text, loc, is_needed=True)
+        self.named_files.append(named._replace(secret=secret, is_in_directory=is_in_directory))
+        if isinstance(named.path, StoredPath):
+            return named.path
+        other = None if named.path.exists() else self._stored(text, loc, is_needed=True).get(named.name)
+        if other and other.settings:
+            problem = f"cannot read {text}: the secret store has this file only for {' and '.join(other.settings)}"
+            remedy = f"Undo your change, run `doit reveal {os.path.relpath(named.path)}`, and repeat the change."
+            self.error(problem, remedy, *loc)
+            return None
+        return self._file(text, *loc)
+
+    def _named(self, setting: str, text: str, loc: Loc, *, is_needed: bool = False) -> NamedFile:
+        """Return a file of this host, or else the copy that this setting has stored, or else a missing file."""
+        name = self._name(text, loc)
+        path = self._resolve(text, *loc)
+        stored = None if path.exists() else self._stored(text, loc, is_needed=is_needed).get(name)
+        return NamedFile(setting, name, StoredPath(path, stored) if stored and setting in stored.settings else path)
+
+    def _name(self, text: str, loc: Loc) -> str:
+        folder = os.path.relpath(self.document.place(*loc).file.parent, self.document.file.parent)
+        return os.path.normpath(Path(folder, text))
+
+    def _stored(self, text: str, loc: Loc, *, is_needed: bool) -> Mapping[str, StoredFile]:
+        """Return the secret store's files. Raise BakeErrors if the store does not open, and `text` is needed."""
+        try:
+            return self.stored(are_needed=is_needed) if self.stored else {}
+        except BakeError as error:
+            problem = f"cannot read {text}: there is no such file"
+            remedy = "Correct the path. If the secret store keeps this file, correct the next error instead."
+            raise BakeErrors([BakeError(problem, where=self.document.place(*loc), remedy=remedy), error]) from error
 
     def _file(self, text: str, *loc: str | int) -> Path | None:
         """Return the absolute path of a file that the cluster file names, or None after an error."""

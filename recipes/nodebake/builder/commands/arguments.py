@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from fnmatch import fnmatchcase
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -17,7 +18,7 @@ from nodebake.builder.credentials import store
 from nodebake.builder.credentials.store_key import Key
 from nodebake.builder.model.cluster import Node, Source
 from nodebake.builder.model.history import ID_DIGITS
-from nodebake.builder.site import lock_file, ownership, site_version
+from nodebake.builder.site import lock_file, ownership, site_version, stored_files
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.paths import BUILD
 from nodebake.builder.site.shared_cache import DOWNLOADS, link_shared_cache
@@ -40,6 +41,7 @@ class CommandLine:
         build: The build for dodo.py in place of the site's: during a rehearsal, or for one of several sites.
         directory: The sites if `cluster=` names a directory, after dodo.py has run.
         allows_broken_sites: Whether the command reports a site that cannot be read, and continues with the others.
+        needs_all_files: Whether the command asks for the store's passphrase to look for secret files.
     """
 
     options: dict[str, Any] = field(default_factory=dict)
@@ -47,6 +49,7 @@ class CommandLine:
     build: Build | None = None
     directory: sites.Directory | None = None
     allows_broken_sites: bool = False
+    needs_all_files: bool = False
 
     @property
     def sites(self) -> Sequence[Build]:
@@ -74,16 +77,18 @@ def read_build(*, default: Path) -> Build:
     if command_line.build:
         return command_line.build
     path = Path(argument("cluster") or default)
+    key_file = argument("key")
+    key = Key(Path(os.path.expanduser(key_file)) if key_file else None)  # noqa: PTH111 - never raises
+    read_site = partial(_read_site, key)  # all sites share the key, because a pipe can be read only once
     if not path.is_dir():
-        return _read_site(path)
+        return read_site(path)
     allows_broken = command_line.allows_broken_sites
-    command_line.directory = sites.read(path, _read_site, command_line.options, allows_broken=allows_broken)
+    command_line.directory = sites.read(path, read_site, command_line.options, allows_broken=allows_broken)
     return command_line.directory.builds[0]
 
 
-def _read_site(file: Path) -> Build:
+def _read_site(key: Key, file: Path) -> Build:
     now = datetime.now(UTC)
-    key = argument("key")
     number = argument("round")
     receipts = argument("receipts")
     since = argument("since")
@@ -91,8 +96,9 @@ def _read_site(file: Path) -> Build:
         raise BakeError(f"cannot use since={since}: it is not a number", remedy="use the number of a generation")
     accepted = frozenset((argument("accept") or "").split(",")) - {""}
     site_version.check(file, accepted)  # first, because a newer cluster file may have keys that are unknown here
-    cluster = validation.load(file, now=now)
     store_dir = Path(argument("secrets") or store.default_directory(file))
+    stored = stored_files.Source(file, store_dir, key, accepted, may_ask=command_line.needs_all_files)
+    cluster = validation.load(file, now=now, stored=stored)
     link_shared_cache()
     host = BuildHost(
         build=BUILD.absolute(),
@@ -113,7 +119,7 @@ def _read_site(file: Path) -> Build:
         host,
         store_dir,
         now,
-        key=Key(Path(os.path.expanduser(key)) if key else None),  # noqa: PTH111 - never raises
+        key=stored.key,
         round=int(number) if number else None,
         after=_second_parent(),
         since=int(since) if since else None,

@@ -49,6 +49,7 @@ def _execute(words: Sequence[str]) -> Result | int | None:
         words = ["help"] if index is None else ["help", words[index]]
     command, rest = table.select(words)
     command_line.options = command.parser().read(rest)
+    command_line.needs_all_files = command.name in ("run", "diff", "rehearse", "reveal", "export")
     if command.name != "run":
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # `doit info | head` must not end with a traceback
     return command.run(*map(command_line.options.pop, command.operands))

@@ -1,4 +1,4 @@
-"""Implement `doit export` and `doit import`. Neither command opens or creates the secret store."""
+"""Implement `doit export` and `doit import`. Neither command creates the secret store."""
 
 import hashlib
 import re

@@ -6,7 +6,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from nodebake.builder.checks.objects import prerequisites
-from nodebake.builder.clusterfile import validation
 from nodebake.builder.commands import installed, report, sites
 from nodebake.builder.commands.arguments import command_line
 from nodebake.builder.commands.diff import describe, preview_of
@@ -16,7 +15,7 @@ from nodebake.builder.commands.verify import Verifier
 from nodebake.builder.credentials import encryption, recipients, store
 from nodebake.builder.credentials.profiles import admin_owner
 from nodebake.builder.model.cluster import Cluster, Node
-from nodebake.builder.site import handover, history, last_build, secret_files
+from nodebake.builder.site import earlier, handover, history, last_build, secret_files, stored_files
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources.binaries import with_sources
 from nodebake.builder.tasks import stops
@@ -60,7 +59,7 @@ def _diff(build: Build, file: str | None) -> Result:
     build = replace(build, generates=False)
     old_cluster = None
     if file:
-        old_cluster = with_sources(validation.load(Path(file), now=build.now, is_earlier=True), build.host)
+        old_cluster = with_sources(earlier.read(build, Path(file)), build.host)
     result = describe(build, old_cluster)
     try:
         # The next step is often a commit, which takes the edit to the host of the rehearsal.
@@ -68,6 +67,7 @@ def _diff(build: Build, file: str | None) -> Result:
             raise BakeErrors(stops.as_errors(build.cluster, leaks))
         if not build.cluster.helm_charts:  # objects may depend on charts, which only a build and validate render
             prerequisites.check(build.cluster)
+        stored_files.check(build)
         history.check_changes(build)
         history.check_returning(preview_of(build, build.cluster))
     except BakeError as error:
@@ -209,6 +209,8 @@ def finish(
     kinds = {task.partition(":")[0] for task in selected}
     if "lab" in selected or kinds & {"node", "disk"}:
         last_build.remember(build, _built_machines(build.cluster, selected))
+    if build.new_key_file:  # the advice below must also be true after `doit admin`
+        stored_files.keep(build)
     current = handover.parts_in(task_values)
     # An update may carry a revocation, so the ISOs that come with it must not stop it.
     handover.check_sizes(build, current, isos_must_fit="node" in kinds and "update" not in kinds)

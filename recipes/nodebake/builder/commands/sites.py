@@ -59,8 +59,6 @@ def read(
         build.shared = shared
         build.host.run_id = builds[0].host.run_id  # all sites choose from the same index of Debian
         build.host.silent_hosts = builds[0].host.silent_hosts
-        if build.key.file:  # a pipe can be read only once
-            build.key = builds[0].key.with_site(build.site_key)
     builds.sort(key=lambda build: not build.updates_debian)  # no site is built before the versions change
     return Directory(builds, broken)
 

@@ -53,13 +53,14 @@ def _arguments(*names: str) -> list[Option]:
 
 
 _JSON = Option("json", "", "print one JSON object")
-_STORE = _arguments("cluster", "secrets", "key", "accept")
+_SITE = _arguments("cluster", "secrets", "key")  # the secret store may have files that the cluster file names
+_STORE = [*_SITE, *_arguments("accept")]
 _BUILD = [*_STORE, *_arguments("source", "mirror", "os", "since", "after")]
 _TASK_OPTIONS = {
     "node": [*_BUILD, *_arguments("round")],
     "update": [*_arguments("include", "receipts"), *_BUILD],
     "lab": [*_arguments("images"), *_BUILD],
-    "lab:down": _arguments("cluster"),
+    "lab:down": _SITE,
 }
 
 
@@ -107,6 +108,7 @@ _ROWS: Sequence[Command] = (
         options=[
             Option("all", "", "also list subtasks, such as `node:worker-1`"),
             Option("quiet", "", "print only the names", ["-q"]),
+            *_SITE,
         ],
     ),
     Command(
@@ -116,7 +118,8 @@ _ROWS: Sequence[Command] = (
         options=[
             _JSON,
             Option("fetch", "", "first download and lock the binaries and charts that the checks need"),
-            *_arguments("cluster", "source", "mirror"),
+            *_SITE,
+            *_arguments("source", "mirror"),
         ],
     ),
     Command(
@@ -131,7 +134,8 @@ _ROWS: Sequence[Command] = (
             Option("from", "REVISION-or-DIR", "the earlier state of the site. Default: the base generation in Git"),
             Option("seed", "MANIFEST", "a file or directory with Jobs that create data before the update"),
             Option("timeout", "SECONDS", f"the limit of each wait. Default: {rehearse.TIMEOUT_S}"),
-            *_arguments("images", "cluster", "source", "mirror", "os", "receipts", "since", "accept"),
+            *_SITE,
+            *_arguments("images", "source", "mirror", "os", "receipts", "since", "accept"),
         ],
     ),
     Command(
@@ -140,7 +144,7 @@ _ROWS: Sequence[Command] = (
         "cut the power of machines in the running lab, and delete their disks (root)",
         "The backup disk stays.",
         operands={"NODE": "*"},
-        options=[Option("all", "", "delete the disks of all machines"), *_arguments("cluster")],
+        options=[Option("all", "", "delete the disks of all machines"), *_SITE],
     ),
     Command(
         "lab:start",
@@ -148,13 +152,13 @@ _ROWS: Sequence[Command] = (
         "power on the machines that are off, or new in the cluster file, in the running lab (root)",
         "A machine without a disk gets an empty one, and installs itself from the ISO that was built last.",
         operands={"NODE": "*"},
-        options=_arguments("cluster"),
+        options=_SITE,
     ),
     Command(
         "lab:attach",
         with_build(partial(lab.change, "attach")),
         "mount a backup disk at the cluster file's backupTarget.path in the running lab (root)",
-        options=_arguments("cluster"),
+        options=_SITE,
     ),
     Command(
         "info",
@@ -191,7 +195,8 @@ _ROWS: Sequence[Command] = (
         "write the lock file, all downloads and Nodebake into one file, for a build host in the air gap",
         options=[
             Option("base", "SHA256", "leave out what a site has after it has imported the export with this digest"),
-            *_arguments("cluster", "source", "mirror", "os"),
+            *_SITE,
+            *_arguments("source", "mirror", "os"),
         ],
     ),
     Command(
@@ -200,7 +205,7 @@ _ROWS: Sequence[Command] = (
         "verify the file from doit export, and build only from its contents from now on",
         "FILE may be the first piece. SHA256 is the digest that `doit export` printed.",
         operands={"FILE": None, "SHA256": None},
-        options=_arguments("cluster", "accept"),
+        options=_STORE,
     ),
     Command(
         "rekey",
@@ -223,9 +228,10 @@ _ROWS: Sequence[Command] = (
     Command(
         "reveal",
         with_build(reveal),
-        "print a machine's console password, the passphrase of its ISO, or the recovery key of a disk",
+        "print a console password, an ISO's passphrase or a disk's recovery key, or restore a secret file",
         "`NODE.console` prints root's password. So does `NODE`, unless that machine's ISO has a passphrase: "
-        "then it prints the passphrase. `FILE` is a copy of a machine's recovery-key.age.",
+        "then it prints the passphrase. `FILE` is a copy of a machine's recovery-key.age, "
+        "or the path of a missing file that the secret store keeps.",
         operands={"NODE|NODE.console|FILE": None},
         options=_STORE,
     ),
@@ -238,7 +244,7 @@ _ROWS: Sequence[Command] = (
         options=[
             Option("cache", "", "instead, remove the cached layers of earlier versions of your own images"),
             Option("dry-run", "", "only list the files", ["-n"]),
-            *_arguments("cluster"),
+            *_SITE,
         ],
     ),
     Command(

@@ -18,6 +18,7 @@
                                        Both have one line for each key so far, the newest first
       console/<node>                   the console passwords from rekey(), the newest first; the first one is derived
       sni/<fingerprint>.key            copies of the operator's keys for publicCertificate
+      site-files.json                  copies of the operator's files that git does not have (site/stored_files.py)
       serial.seed                      derives serial numbers and the keys of machine certificates (32 bytes, base64)
       tokens.json                      node -> bootstrap token
       ssh-host-keys.json               node -> SSH host key, only with sshHostKeys: baked in the cluster file
@@ -93,6 +94,7 @@ _TOKENS = "tokens.json"
 _SSH = "ssh-host-keys.json"
 _LAST_BUILD = "last-build.json"
 _LAST_ID = "last-build.id"
+_SITE_FILES = "site-files.json"
 _LETTERS = "abcdefghijklmnopqrstuvwxyz0123456789"
 
 
@@ -155,6 +157,7 @@ class Secrets:
     objects_keys: bytes = field(repr=False)  # one per line; the first line encrypts, and changes with backup_key
     recovery_identity: bytes = field(repr=False)  # empty if the cluster never had diskEncryption; rekey() keeps it
     sni_key: bytes = field(repr=False)  # PEM; empty without publicCertificate
+    site_files: bytes = field(repr=False)  # JSON for site/stored_files.py, or empty
     iso_passphrases: Mapping[str, bytes] = field(repr=False)  # by node
     update_keys: Mapping[str, bytes] = field(repr=False)  # by profiles.update_owner(); the first line encrypts
     new_console_passwords: Mapping[str, bytes] = field(repr=False)  # by node, from rekey(); see console_passwords()
@@ -390,13 +393,44 @@ def renew_revision(directory: Path, cluster: Cluster, key: Key, opening: Callabl
         return _secrets(cluster, _commit(files, stored, stored))
 
 
+def asks_for_passphrase(directory: Path, key: Key) -> bool:
+    """Return whether the user would have to type a passphrase to open the store."""
+    with suppress(OSError), (directory / ENCRYPTED).open("rb") as file:
+        return key.is_typed and passphrases.is_needed_for(file.read(64))
+    return False
+
+
+def read_site_files(directory: Path, key: Key, cluster_id: str | None) -> bytes:
+    """Return Secrets.site_files without a cluster file, or no bytes for a cluster without an ID or a store.
+
+    Raises:
+        BakeError: The store cannot be opened, or is not that of the cluster with this ID.
+    """
+    if not (cluster_id and has_secrets(directory)):
+        return b""
+    with _locked_files(directory, key, create=False) as files:
+        if _cluster_id(files) != cluster_id:
+            raise _damaged(files, "signing.key", "is not this cluster's, so the store may be forged")
+        return _read_optional(files, _SITE_FILES)
+
+
+def write_site_files(directory: Path, cluster: Cluster, key: Key, content: bytes) -> Secrets:
+    """Replace Secrets.site_files in a new revision. Raise BakeError as preview() does."""
+    with _locked_files(directory, key, create=False) as files:
+        if (stored := _read_all(files, cluster)) is None:
+            raise _no_secrets(directory)
+        return _secrets(cluster, _commit(files, stored, replace(stored, files={**stored.files, _SITE_FILES: content})))
+
+
 def _summary(files: PlainFiles, stored: _Contents) -> Summary:
+    return Summary(_cluster_id(files), stored.record.revisions, _read_optional(files, _LAST_ID).decode())
+
+
+def _cluster_id(files: PlainFiles) -> str:
     """Derive the cluster's ID from the private key, because a forger knows the public key."""
-    with suppress(KeyError, ValueError, TypeError):
-        if (public_pem := pki.public_pem(stored.files["signing.key"])) == stored.files["signing.pub"]:
-            return Summary(
-                fingerprint_of(public_pem), stored.record.revisions, _read_optional(files, _LAST_ID).decode()
-            )
+    with suppress(FileNotFoundError, ValueError, TypeError):
+        if (public_pem := pki.public_pem(files.read("signing.key"))) == files.read("signing.pub"):
+            return fingerprint_of(public_pem)
     raise _damaged(files, "signing.key", "does not match signing.pub, so the store may be forged")
 
 
@@ -666,6 +700,7 @@ def _secrets(cluster: Cluster, contents: _Contents) -> Secrets:
         objects_keys=files.get(_OBJECTS, b""),
         recovery_identity=files.get(_RECOVERY, b""),
         sni_key=files.get(_sni_file(cluster.public_certificate), b"") if cluster.public_certificate else b"",
+        site_files=files.get(_SITE_FILES, b""),
         iso_passphrases={Path(name).parent.name: data for name, data in files.items() if name.endswith(_PASSPHRASE)},
         update_keys=_update_keys(files),
         new_console_passwords={Path(name).name: data for name, data in files.items() if name.startswith(_CONSOLE)},

@@ -227,7 +227,7 @@ def run_lab(build: Path, cluster_file: Path, system: Path) -> None:
     host.prepare_process()
     write(folder / "pid", f"{os.getpid()}\n".encode())
     try:
-        cluster = validation.load(cluster_file, now=datetime.now(UTC))
+        cluster = validation.load(cluster_file, now=datetime.now(UTC), skips_secrets=True)
         with runs.isolated() as (disks, namespaces):
             host_routes.connect(cluster, namespaces)
             _write_commands(build, cluster, relay.start(folder, cluster, namespaces))

@@ -77,4 +77,4 @@ class Drill:
         return self._folder / f"{machine.name}.console"
 
     def _cluster(self) -> Cluster:
-        return validation.load(self._cluster_file, now=datetime.now(UTC))
+        return validation.load(self._cluster_file, now=datetime.now(UTC), skips_secrets=True)

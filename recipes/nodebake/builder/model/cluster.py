@@ -18,6 +18,7 @@ from nodebake.builder.model.kubernetes import MinorVersion, minor_version
 from nodebake.builder.model.lifetimes import Lifetimes
 from nodebake.builder.model.machine import MachineSettings
 from nodebake.builder.model.settings import Settings
+from nodebake.builder.model.site_files import NamedFile
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol.artifacts.installer_settings import DiskRule
@@ -484,6 +485,7 @@ class Cluster:
     kernel: Kernel = "standard"
     extra_packages: tuple[str, ...] = ()  # Debian packages for the operating system image
     local_packages: tuple[LocalPackage, ...] = ()  # the .deb files among extraPackages
+    named_files: tuple[NamedFile, ...] = field(default=(), compare=False)  # the files that may be secret
     absent_architectures: tuple[Arch, ...] = ()  # in a rehearsal: those of the site that the lab cannot run
 
     @property
@@ -518,7 +520,7 @@ class Cluster:
     def without_download_settings(self) -> Cluster:
         """Return the cluster with constant `downloads`, maxFileSize and `base`, which change no generation."""
         cluster = replace(self, packages="current", debian_mirror=None, debian_security_mirror=None, download_hosts=())
-        return replace(cluster, max_file_size=None, base_file=None, image_origins=())
+        return replace(cluster, max_file_size=None, base_file=None, image_origins=(), named_files=())
 
     def origin_of(self, image: str) -> ImageOrigin:
         """Return the origin of an item of `images`. The images that a rehearsal adds have an empty one."""

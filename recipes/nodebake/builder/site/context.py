@@ -171,6 +171,12 @@ class Build:
         vars(self).pop("secrets", None)
         self.ownership.claim(self.newest_secrets, [*map(owner_word, owners), *kinds])
 
+    def store_site_files(self, content: bytes) -> None:
+        """Replace Secrets.site_files. From now on, the history refuses the store from before."""
+        self.newest_secrets = store.write_site_files(self.store_dir, self.cluster, self.key, content)
+        vars(self).pop("secrets", None)
+        self.ownership.claim(self.newest_secrets)
+
     def with_secrets(self, secrets: store.Secrets) -> Build:
         """Return the same build with the secrets of another round of a key rotation."""
         other = replace(self)

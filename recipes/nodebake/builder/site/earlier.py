@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.model.cluster import Cluster
-from nodebake.builder.site import git_log, history_file, receipts
+from nodebake.builder.site import git_log, history_file, receipts, stored_files
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError, BakeErrors, single_errors
 
@@ -79,14 +79,20 @@ def load(site: Build, origin: Origin, folder: Path) -> Cluster:
     with blaming(origin, folder):
         if origin.commit:
             exported = git_log.export(origin.commit, file.parent, folder) / file.name
-            cluster = validation.load(exported, now=site.now, fallback=file.parent, is_earlier=True)
+            cluster = read(site, exported, fallback=file.parent)
         else:
-            cluster = validation.load(origin.file, now=site.now, is_earlier=True)
+            cluster = read(site, origin.file)
     for path in () if cluster.file.samefile(file) else sorted(_inputs(cluster) & _inputs(site.cluster)):
         site.host.progress.note(
             f"The earlier state has no copy of {os.path.relpath(path)}, so both states use the current file."
         )
     return cluster
+
+
+def read(site: Build, file: Path, fallback: Path | None = None) -> Cluster:
+    """Read an earlier cluster file, with the secret files of the site's store. See validation.load()."""
+    stored = stored_files.Source(site.cluster.file, site.store_dir, site.key)
+    return validation.load(file, now=site.now, stored=stored, fallback=fallback, is_earlier=True)
 
 
 def _inputs(cluster: Cluster) -> set[Path]:

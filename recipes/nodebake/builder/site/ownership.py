@@ -99,7 +99,7 @@ class Ownership:
                 f"  -> To create a new cluster, which the installed machines cannot join: rm {shlex.join(existing)}",
             )
         for other in sorted(self.cluster.file.parent.glob("*.yaml")):
-            if beside(other, ".id").exists() and _name_in(other) == self.cluster.name:
+            if beside(other, ".id").exists() and name_in(other) == self.cluster.name:
                 raise self.name_error(other)
         self._check_folder(None)
 
@@ -181,6 +181,11 @@ class Ownership:
         return version
 
     @property
+    def was_built_here(self) -> bool:
+        """Return False in a new clone."""
+        return self._history_copy.exists()
+
+    @property
     def _history_copy(self) -> Path:
         return self.store / ".history"
 
@@ -230,16 +235,7 @@ class Ownership:
 
     def cluster_id(self) -> str | None:
         """Return the ID that the site's files name, or None for a new cluster."""
-        try:
-            return self.id_path.read_text(errors="replace").strip()
-        except FileNotFoundError:
-            signed = history_file.read(self.history_path)
-            return signed.cluster_id if signed else None
-        except OSError as error:
-            remedy = "correct the owner or the permissions of the file"
-            raise BakeError(
-                f"cannot read the cluster's ID: {error.strerror}", where=self.id_path, remedy=remedy
-            ) from error
+        return id_of(self.cluster.file)
 
     @property
     def _build_record(self) -> StateFile:
@@ -259,7 +255,21 @@ class Ownership:
         )
 
 
-def _name_in(cluster_file: Path) -> object:
+def id_of(cluster_file: Path) -> str | None:
+    """Return the ID that the files beside a cluster file name, or None for a new cluster."""
+    path = beside(cluster_file, ".id")
+    try:
+        return path.read_text(errors="replace").strip()
+    except FileNotFoundError:
+        signed = history_file.read(beside(cluster_file, ".history"))
+        return signed.cluster_id if signed else None
+    except OSError as error:
+        remedy = "correct the owner or the permissions of the file"
+        raise BakeError(f"cannot read the cluster's ID: {error.strerror}", where=path, remedy=remedy) from error
+
+
+def name_in(cluster_file: Path) -> object:
+    """Return the value of `name` in a cluster file that may be invalid."""
     try:
         return locations.parse(cluster_file).root.value.get("name")
     except BakeError:

@@ -5,9 +5,11 @@ import shlex
 import shutil
 import subprocess
 import tempfile
+from functools import cache
 from pathlib import Path
 
 from nodebake.builder.credentials.encryption import ENCRYPTED
+from nodebake.builder.model.site_files import NamedFile, StoredPath
 from nodebake.builder.site import tracked_keys, written_secrets
 from nodebake.builder.site.context import Build
 from nodebake.builder.util import samples
@@ -51,9 +53,58 @@ def warnings(build: Build, *, may_download: bool = False) -> list[BakeWarning]:
             continue
         if path in in_charts:
             remedy = "Move the secret from the chart to a valuesFile that git ignores"
-        text = f"{problem}. {remedy}, and save a copy elsewhere, because a clone will lack it"
+        text = f"{problem}. {remedy}"
         found.append(BakeWarning(own_kinds.get(path, Kind.SECRET_IN_GIT), text, path.name))
-    return found + _ignored_store(build) + _refused_repository(build)
+    return found + _ignored_in_charts(build, in_charts) + _ignored_store(build) + _refused_repository(build)
+
+
+def _ignored_in_charts(build: Build, files: dict[Path, str]) -> list[BakeWarning]:
+    """Return a warning for each secret that a clone's copy of a chart would lack."""
+    folders = {chart.file for chart in build.cluster.helm_charts}
+    found = []
+    for path, content in files.items():
+        is_chart_in_git = any(_would_be_committed(top / "Chart.yaml", build) for top in path.parents if top in folders)
+        if is_chart_in_git and _check_ignore(path.resolve(), build) == _IGNORED:
+            text = (
+                f"git ignores {path}, which contains {content}, so a clone would build the chart without it. "
+                "Move the secret to a valuesFile or to extraObjects, whose files the secret store keeps"
+            )
+            found.append(BakeWarning(Kind.SECRET_NOT_STORED, text, path.name))
+    return found
+
+
+@cache
+def missing_in_clones(build: Build, stored: frozenset[str]) -> list[NamedFile]:
+    """Return the uses of the files that git ignores, and of the secret files outside the repository.
+
+    Args:
+        stored: The names of the files that the store has. Only a commit ends that, because hosts differ in their rules.
+    """
+    cluster = build.cluster
+    files = [file for file in dict.fromkeys(cluster.named_files) if _is_readable(file.path)]
+    if not files:
+        return []
+    tracked = _tracked_files(cluster.file.resolve().parent) if shutil.which("git") else set()
+    is_in_git = _would_be_committed(cluster.file.resolve(), build)
+    secrets = {*_secret_files(build), *written_secrets.in_manifests(build)}
+    # The search can miss a secret with an unusual key.
+    values = {path for chart in cluster.helm_charts for path in chart.values_files}
+    secrets |= values if is_in_git else set(written_secrets.in_values(build, may_download=False))
+
+    def is_missing(file: NamedFile) -> bool:
+        if file.path.resolve() in tracked and not isinstance(file.path, StoredPath):
+            return False
+        if file.name in stored:
+            return True
+        code = _check_ignore(file.path.resolve(), build)
+        return code != _NOT_IGNORED if file.path in secrets else code == _IGNORED and is_in_git
+
+    return list(filter(is_missing, files))
+
+
+def _is_readable(path: Path) -> bool:
+    """Return False for a password of downloads.hosts that this host lacks, or that is a pipe."""
+    return isinstance(path, StoredPath) or (path.is_file() and os.access(path, os.R_OK))
 
 
 def _without_git(build: Build, files: dict[Path, str], own_kinds: dict[Path, Kind]) -> list[BakeWarning]:
@@ -82,7 +133,7 @@ def _refused_repository(build: Build) -> list[BakeWarning]:
 def ignores_store(build: Build) -> bool:
     """Return whether a rule of git keeps the encrypted store out of the site's repository."""
     file = (build.store_dir / ENCRYPTED).resolve()
-    if not (build.has_store_in_site and file.exists() and shutil.which("git")):
+    if not (build.has_store_in_site and file.exists()):
         return False
     return _check_ignore(file, build) == _IGNORED
 
@@ -124,14 +175,9 @@ def check_image_folders(build: Build) -> None:
 
 def _secret_files(build: Build) -> dict[Path, str]:
     """Return path -> description of the content."""
-    files = {registry.password_file: f"the password for {registry.host}" for registry in build.cluster.registries}
-    files |= {entry.password_file: f"the password for {entry.host}" for entry in build.cluster.download_hosts}
-    if target := build.cluster.backup_target:
-        files[target.password_file] = f"the password for {target.host}"
+    files: dict[Path | None, str] = {file.path: file.secret for file in build.cluster.named_files if file.secret}
     files[build.site_key.path()] = "the site key"
     files[build.key.file] = "the key of the secret store"
-    if build.cluster.public_certificate:
-        files[build.cluster.public_certificate.key_file] = "the key of publicCertificate"
     return {path: content for path, content in files.items() if path}
 
 
@@ -148,6 +194,8 @@ def _would_be_committed(file: Path, build: Build) -> bool:
 
 def _check_ignore(file: Path, build: Build) -> int:
     """Return the exit code of `git check-ignore`. A tracked file is never ignored."""
+    if not shutil.which("git"):
+        return _NO_REPOSITORY
     site = build.cluster.file.resolve().parent
     # Beside the file, git could find a supplier's repository, whose configuration names commands to run.
     code = _git(site, "check-ignore", str(file)).returncode

@@ -15,7 +15,7 @@ from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
 _SECRET_OF_STORE: Final = re.compile(
-    r".*\.(key|passphrase|seed)|console/.*|journal|(last-build|ssh-host-keys|tokens)\.json"
+    r".*\.(key|passphrase|seed)|console/.*|journal|(last-build|site-files|ssh-host-keys|tokens)\.json"
 )
 _AGE_KEY: Final = re.compile(rb"AGE-SECRET-KEY-1[0-9A-Z]{58}")
 _MAX_KEY_FILE_BYTES: Final = 4096  # a repository may have gigabytes of images

@@ -6,16 +6,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from nodebake.builder.checks import literal_secrets
-from nodebake.builder.checks.literal_secrets import Finding
 from nodebake.builder.formats import helm, kubeyaml
 from nodebake.builder.formats.chart_skeleton import ChartSkeleton
 from nodebake.builder.model.cluster import HelmChart
 from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources import charts
-from nodebake.builder.util import text_files
+from nodebake.builder.util import literal_secrets, text_files
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.literal_secrets import Finding
 
 _MAY_HAVE_SECRET: Final = re.compile(r"kind\W+Secret\b")  # loading all manifests would slow down each build
 

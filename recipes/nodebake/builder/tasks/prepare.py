@@ -5,7 +5,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from nodebake.builder.checks import advisories, endorsements
-from nodebake.builder.site import expired_media, history, receipts, secret_files, site_version
+from nodebake.builder.site import expired_media, history, receipts, secret_files, site_version, stored_files
 from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.steps.admin import admin_files
 from nodebake.builder.util.locks import locked
@@ -20,14 +20,16 @@ def prepare_build(build: Build, is_update: bool = False) -> None:
     No other build may run in this folder.
 
     Raises:
-        BakeError: If the history, the store or the build folder belong to another cluster, or an image would contain
-            secrets.
+        BakeError: If the history, the store or the build folder belong to another cluster, an image would contain
+            secrets, or a secret file is outdated.
     """
     secret_files.check_image_folders(build)
     if is_update:
         build.renew_certificates()
+    stored_files.check(build)
     history.replace_revoked(build)
     build.ownership.claim(build.secrets)
+    stored_files.announce(build)
     if is_update:
         receipts.take(build)
     build.follow_lock()

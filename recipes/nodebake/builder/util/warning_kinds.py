@@ -65,8 +65,7 @@ class Kind(StrEnum):
         "lost-secret",
         Group.STOP,
         "Secret",
-        "a workload or a custom resource needs a Secret that has left `extraObjects`, perhaps because this clone lacks "
-        "its file",
+        "a workload or a custom resource needs a Secret that has left `extraObjects`",
     )
     REPLACED_STORAGE = (
         "replaced-storage",
@@ -95,6 +94,12 @@ class Kind(StrEnum):
         "git ignores the encrypted [secret store](git-and-ci.md#the-secret-store), so `git clean` or a lost disk loses "
         "the cluster's keys",
     )
+    SECRET_NOT_STORED = (
+        "secret-not-stored",
+        Group.STOP,
+        "file name",
+        "git ignores a file with a secret in a chart's directory, so a clone would build the chart without it",
+    )
     MULTUS_TOKEN = (
         "multus-token",
         Group.STOP,
@@ -105,7 +110,8 @@ class Kind(StrEnum):
         "secret-in-git",
         Group.STOP,
         "file name",
-        "git does not ignore a password file or a private key that the cluster file or `key=` names",
+        "git does not ignore a password file, a private key or a [machine's secret file](machines.md#files) that the "
+        "cluster file or `key=` names",
     )
     SECRET_MANIFEST_IN_GIT = (
         "secret-manifest-in-git",

@@ -194,3 +194,52 @@ def test_an_image_does_not_get_the_manifest_of_a_secret(host: Host) -> None:
     settings = "extraObjects: [files/secret.yaml]\nimages: [{image: files, name: 'example.internal/files:1'}]\n"
     with pytest.raises(BakeError, match="cannot pack"):
         secret_files.check_image_folders(host.create_build(host.file("ha.yaml", FILE + settings)))
+
+
+def machine_file(host: Host, text: str, mode: int, permissions: str = "") -> Path:
+    host.file(".gitignore", "/build/\n")
+    host.file("login", text).chmod(mode)
+    extra = f', permissions: "{permissions}"' if permissions else ""
+    return host.file("ha.yaml", f"{FILE}operatingSystem: {{files: [{{path: /etc/login, source: login{extra}}}]}}\n")
+
+
+@pytest.mark.parametrize(
+    ("text", "mode", "reason", "permissions"),
+    [
+        ("username=a\npassword=hunter2\n", 0o600, "contains a value for password (line 2)", "0600"),
+        ("username=a\npassword=hunter2\n", 0o644, "contains a value for password (line 2)", "0600"),
+        ('{"auth": {"token": "hunter2"}}', 0o644, "contains a value for token (line 1)", "0600"),
+        ("hunter2\n", 0o600, "has the mode 0600", "0600"),
+        ("hunter2\n", 0o640, "has the mode 0640", "0600"),
+        ("#!/bin/sh\nlogin hunter2\n", 0o700, "has the mode 0700", "0700"),
+    ],
+)
+def test_a_machines_secret_file_needs_permissions_and_stays_out_of_git(
+    host: Host, text: str, mode: int, reason: str, permissions: str
+) -> None:
+    with pytest.raises(BakeError, match=r"ha\.yaml:7:") as caught:
+        host.create_build(machine_file(host, text, mode))
+    error = str(caught.value)
+    assert reason in error and f'Add permissions: "{permissions}"' in error and "hunter2" not in error
+
+    build = host.create_build(machine_file(host, text, mode, permissions))
+    assert build.cluster.nodes[0].system and build.cluster.nodes[0].system.files[0].mode == int(permissions, 8)
+    assert [warning.name for warning in secret_files.warnings(build) if warning.stops] == ["secret-in-git:login"]
+    host.file(".gitignore", "/login\n")
+    assert secret_files.warnings(build) == []
+
+
+@pytest.mark.parametrize(
+    ("text", "mode", "permissions", "stops"),
+    [
+        ("hunter2\n", 0o644, "0600", True),
+        ("password=hunter2\n", 0o644, "0644", True),
+        ("Welcome\n", 0o600, "0644", False),
+        ("%admins ALL=(ALL) NOPASSWD: ALL\n", 0o644, "0440", False),
+        ("PasswordAuthentication no\npassword_file = /etc/a/b\n# password=example\n", 0o644, "", False),
+    ],
+)
+def test_git_may_have_only_a_machines_public_files(
+    host: Host, text: str, mode: int, permissions: str, stops: bool
+) -> None:
+    assert len(secret_files.warnings(host.create_build(machine_file(host, text, mode, permissions)))) == stops

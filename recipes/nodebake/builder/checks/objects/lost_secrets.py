@@ -1,7 +1,6 @@
 """Find the Secrets that have left extraObjects although an object still needs them.
 
-Git ignores the manifests of Secrets, so a clone lacks them. In a directory of manifests, nothing else would notice
-that, and the update would delete what may be the only copy of a database's password.
+The update would delete what may be the only copy of a database's password.
 """
 
 import re
@@ -41,7 +40,7 @@ def warnings(others: Iterable[BakeWarning], previous: Forms, present: Sequence[O
         if users:
             text = (
                 f"the Secret {subject} has left extraObjects, so the update would delete it, but {users[0]} still "
-                "needs it. If git ignores its file, copy that file to this host"
+                "needs it. Restore its manifest"
             )
             found.append(BakeWarning(Kind.LOST_SECRET, text, subject))
     return found

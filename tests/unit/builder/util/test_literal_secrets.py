@@ -6,8 +6,8 @@ import tarfile
 
 import pytest
 
-from nodebake.builder.checks.literal_secrets import in_template, in_yaml
 from nodebake.builder.util.installation import RECIPES
+from nodebake.builder.util.literal_secrets import in_template, in_yaml
 from tests.support import upstream
 from tests.support.upstream_files import FILES
 

@@ -1,4 +1,4 @@
-"""Find the secrets that are written out in Helm values, chart templates and manifests.
+"""Find the secrets that are written out in Helm values, chart templates, manifests and machines' files.
 
 A finding stops the build, so a reference to a secret must not count: the name of a Secret or of its key, a file, a
 variable or a template expression. YAML is only composed, which keeps the lines and the repeated keys of a template.
@@ -69,11 +69,21 @@ def in_template(text: str) -> Iterator[Finding]:
     return in_yaml(_ONLY_ACTIONS.sub("", text))
 
 
+def in_file(text: str) -> Iterator[Finding]:
+    """Yield the secrets in a configuration file or script of any format."""
+    yield from _in_lines(text)
+    yield from in_yaml(text)
+
+
 def _in_document(text: str) -> list[Finding]:
     with suppress(yaml.YAMLError, RecursionError):
         visited: set[int] = set()
         roots = list(yaml.compose_all(text, Loader=LOADER))
         return [finding for root in roots for finding in (*_in_secret(root), *_in_node(root, "", visited))]
+    return _in_lines(text)
+
+
+def _in_lines(text: str) -> list[Finding]:
     lines = enumerate(text.split("\n"), 1)
     return [finding for number, line in lines for finding in _in_text(line.partition("#")[0].rstrip(), number)]
 
