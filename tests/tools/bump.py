@@ -133,7 +133,8 @@ def _with_digests(text: str, old: Component, version: str, digests: Sequence[str
     new_entry = re.sub(rf'^(  version: "?){re.escape(old.version)}\b', rf"\g<1>{version}", entry, flags=re.MULTILINE)
     new_entry = re.sub(r"\n  released: .*", "", new_entry)  # both sources have the new version
     remaining = iter(digests)
-    new_entry = re.sub(r'(?<=: )([0-9a-f]{64}|"")', lambda _: next(remaining), new_entry)
+    new_entry = re.sub(r'(?<=: )([0-9a-f]{64}|"")', lambda _: next(remaining), new_entry, count=len(digests))
+    new_entry = re.sub(r"# Digests of .*", f"# Digests of {version}: upstream.", new_entry)
     return text.replace(entry, new_entry)
 
 

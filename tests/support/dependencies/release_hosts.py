@@ -223,8 +223,9 @@ class ReleaseHosts:
                     pinned |= {
                         component.fill(str(release.url), arch=arch, file=file): digests[file] for file in digests
                     }
-            if entry.definitions:
-                pinned[entry.fill(entry.definitions.url)] = entry.definitions.sha256
+            for version in (entry, component):
+                if version.definitions:
+                    pinned[version.fill(version.definitions.url)] = version.definitions.sha256
         text = path.read_text()
         for location, digest in pinned.items():
             if digest and location in self._digests:

@@ -2,7 +2,9 @@
 
 from collections.abc import Iterator
 from dataclasses import replace
+from datetime import date, datetime
 from pathlib import Path
+from typing import Any
 
 import yaml
 
@@ -14,12 +16,23 @@ from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
 ADVISORIES = Path(__file__).with_suffix(".yaml")
+_CURRENT_DAYS = 90
 
 
 def affecting(component: Component) -> dict[str, str]:
     """Return the known advisories of a component's version: ID -> the release with the fix."""
-    fixes = yaml.load(ADVISORIES.read_bytes(), Loader=LOADER).get(component.name, {})  # noqa: S506 - safe
+    fixes = _read().get(component.name, {})
     return {name: fix for fix, names in fixes.items() if numbers(component.version) < numbers(fix) for name in names}
+
+
+def age_notes(now: datetime) -> Iterator[str]:
+    """Yield a line if the list is so old that its silence says little."""
+    reviewed = date.fromisoformat(str(_read()["reviewed"]))
+    if (now.date() - reviewed).days > _CURRENT_DAYS:
+        yield (
+            f"Nodebake's list of security advisories is from {reviewed}, so it lacks later ones. "
+            "Upgrade Nodebake, or scan the bills of materials (recipes/docs/files.md#scan-for-vulnerabilities)."
+        )
 
 
 def warnings(cluster: Cluster) -> Iterator[BakeWarning]:
@@ -41,3 +54,7 @@ def warnings(cluster: Cluster) -> Iterator[BakeWarning]:
                 "Remove the key to get the newer release",
                 name,
             )
+
+
+def _read() -> dict[str, Any]:
+    return dict(yaml.load(ADVISORIES.read_bytes(), Loader=LOADER))  # noqa: S506 - safe

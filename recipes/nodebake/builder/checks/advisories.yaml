@@ -2,6 +2,8 @@
 # Every earlier release counts as affected. Each advisory is at https://github.com/advisories/ID, or among the security
 # advisories of the component's repository. This list is maintained by hand, and does not replace a scanner.
 
+reviewed: 2026-12-30  # the day on which the list was last compared with those sources
+
 containerd:
   v2.3.7: [GHSA-vwhp-8p66-mq4f, GHSA-5p7c-hggf-c748, GHSA-8647-2jxj-p2rc, GHSA-hc94-p972-ch66]
   v2.3.9: [GHSA-f8w3-6xjc-xvf6, GHSA-mg9q-2m7w-vv47, GHSA-pg7v-24wh-2qrv]

@@ -63,6 +63,7 @@ def _describe(build: Build, answers: _Answers) -> Result:
     statuses, errors = _components(build, answers)
     lines = [table([("COMPONENT", "VERSION", "NEWEST PATCH", "SETTING"), *map(_row, statuses)])]
     lines += [warning_line(warning) for warning in advisories.warnings(build.cluster)]
+    lines += advisories.age_notes(build.now)
     packages = None
     try:
         updates = _updates(build, answers)

@@ -242,10 +242,13 @@ class _Target:
         """Return the digests that an earlier run stored for the cluster: file -> SHA-256.
 
         Return None if the earlier run used another source, or if the component's definition has changed since.
+        Files that are still pinned stay valid, so a new digest of the release replaces nothing that is compiled.
         """
-        same = self.remembered.get("source") == source and self.remembered.get("inputs") == self.inputs
-        files: Mapping[str, str] | None = self.remembered.get("files")
-        return files if same else None
+        if self.remembered.get("source") != source:
+            return None
+        files: Mapping[str, str] = self.remembered["files"]
+        is_current = self.remembered.get("inputs") == self.inputs or files == self.pins(self.remembered["toolchain"])
+        return files if is_current else None
 
     def verified_digests(self, source: Source) -> Mapping[str, str] | None:
         """Return remembered_digests() if pins.yaml has the same, or if this build host has obtained the same.

@@ -62,13 +62,13 @@ class Definitions:
     sha256: str
     module: str
     folder: str
-    later: Mapping[str, str] = field(default_factory=dict)
+    later: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
 
     def at(self, version: str) -> Definitions:
-        """Return the definitions for another version of the component. Those at another URL have the digest ""."""
-        urls = [self.url, *(url for first, url in self.later.items() if numbers(first) <= numbers(version))]
-        is_same = urls == [self.url] and "{version}" not in self.url
-        return self if is_same else replace(self, url=urls[-1], sha256="")
+        """Return the definitions for another version of the component. An unknown digest is ""."""
+        if later := [source for first, source in self.later.items() if numbers(first) <= numbers(version)]:
+            return replace(self, url=later[-1]["url"], sha256=later[-1].get("sha256", ""))
+        return replace(self, sha256="") if "{version}" in self.url else self
 
 
 @dataclass(frozen=True, slots=True)

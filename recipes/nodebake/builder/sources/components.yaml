@@ -22,7 +22,9 @@
 # definitions  CustomResourceDefinitions
 #   url, sha256     for the release: upstream's manifest, and its digest
 #   module, folder  for Go modules: a module of the component's go.mod, and its folder with the same definitions
-#   later           the url from each later minor version on, in ascending order
+#   later           the url and its sha256, if known, from each later minor version on, in ascending order
+#
+# A comment names the version that the digests belong to, and the source that states them. Never infer a digest.
 #
 # Placeholders: {version}; {number}, the version without "v"; {major}; {minor}; {arch}, amd64 or arm64; {file};
 # {part}, the file without "<component>-".
@@ -32,24 +34,25 @@
 kubernetes:
   version: v1.37.3
   install: bin
+  # Digests of v1.37.3: kubernetes/kops at 207335779c. Kubespray has the same for kubelet and kubectl.
   release:
     url: https://dl.k8s.io/release/{version}/bin/linux/{arch}/{file}
     checksums: "{url}.sha256"
     sha256:
       amd64:
-        kube-apiserver: ""
-        kube-controller-manager: ""
-        kube-scheduler: ""
-        kube-proxy: ""
-        kubelet: ""
-        kubectl: ""
+        kube-apiserver: 2c834e8bdf2c75ecdf8688634da436eddd972a8222358189171f927ed3356fd9
+        kube-controller-manager: 8d42590658ec7bb39636429238207df0c6e2afeb034a49d70d068cc5d59fe507
+        kube-scheduler: 8f6b624aa497fb86a9bd5b73a5bba3a14f8554b5cbd606cca1433edbd7a07b25
+        kube-proxy: d7b43ad09a18b5e32c92b804a33a3775d865bda1f09a8a2a56aee47844fcc1c7
+        kubelet: 2e70bce3577027e4c841a960cf357f6225995deb7e00a3b1a411723a820f36ae
+        kubectl: 9a1b55af2795b25dd288dbef62387db9b5530087ab918d28c6ad067f2e3cb07c
       arm64:
-        kube-apiserver: ""
-        kube-controller-manager: ""
-        kube-scheduler: ""
-        kube-proxy: ""
-        kubelet: ""
-        kubectl: ""
+        kube-apiserver: b7930e7ef9786181a296bf198315b48615d26b1fab04a416fb2bbbae5f293fcb
+        kube-controller-manager: cd0c555ef02a54db6ae505a70b8771eb96c2603eef180558ae29bd78411fd3ea
+        kube-scheduler: 335c0ae4ac7a25ecf48f2b41e89ab36541b74fe32f61d1415189101f019ae55e
+        kube-proxy: 6b711438eb11fe10c797a748254d487da0e809304bfceb5616e219014e2d00b5
+        kubelet: 6cee0b602c761034f9327b448bef5ce9e1312d3960b8c9c95bf049d58a14f016
+        kubectl: da160b41491cc5c5e575d78bb665810fb900f70fad666d834094b24ec56d304f
   modules:
     packages:
       kube-apiserver: k8s.io/kubernetes/cmd/kube-apiserver
@@ -76,13 +79,14 @@ kubernetes:
 etcd:
   version: v3.7.5
   install: bin
+  # Digests of v3.7.5: kubernetes-sigs/kubespray at bd87c7f3f.
   release:
     url: https://github.com/etcd-io/etcd/releases/download/{version}/etcd-{version}-linux-{arch}.tar.gz
     checksums: SHA256SUMS
     member: etcd-{version}-linux-{arch}/{file}
     sha256:
-      amd64: ""
-      arm64: ""
+      amd64: c94423a71b2fd7ce4f291968ae7d7bc76194ee16b99d2d8a83001f25f64712b4
+      arm64: f213bf7cad661ff125d07dae8f9453425861a214e27946eab7d71babba20b9db
   modules:
     packages:
       etcd: go.etcd.io/etcd/server/v3
@@ -95,13 +99,14 @@ etcd:
 containerd:
   version: v2.3.9  # 2.3 has long-term support
   install: bin
+  # Digests of v2.3.9: kubernetes-sigs/kubespray at bd87c7f3f.
   release:
     url: https://github.com/containerd/containerd/releases/download/{version}/containerd-{number}-linux-{arch}.tar.gz
     checksums: "{url}.sha256sum"
     member: bin/{file}
     sha256:
-      amd64: ""
-      arm64: ""
+      amd64: 53b589b39b35444d712dfc605754adb72b866fe14b09b991706ef50475fa5736
+      arm64: ed7d26cbf312ff51162888821d92170b18f55ed5776a585bf67cecae87c62e26
   modules:
     packages:
       containerd: github.com/containerd/containerd/v2/cmd/containerd
@@ -116,12 +121,13 @@ containerd:
 runc:
   version: v1.5.4
   install: bin
+  # Digests of v1.5.4: kubernetes-sigs/kubespray at bd87c7f3f.
   release:
     url: https://github.com/opencontainers/runc/releases/download/{version}/runc.{arch}
     checksums: runc.sha256sum
     sha256:
-      amd64: ""
-      arm64: ""
+      amd64: cb3340bc6f990d86cb1bd0167f2e74fdf0c035238adac367960f623838f95a1c
+      arm64: bfe0d025eef4c1da81e025e8cca5cc542063ae166d0c870fa63ebee640ca8124
   modules:
     packages:
       runc: github.com/opencontainers/runc
@@ -132,6 +138,7 @@ runc:
 cni-plugins:
   version: v1.9.1
   install: cni
+  # Digests of v1.9.1: kubernetes-sigs/kubespray at bd87c7f3f.
   release:
     url: https://github.com/containernetworking/plugins/releases/download/{version}/cni-plugins-linux-{arch}-{version}.tgz
     checksums: "{url}.sha256"
@@ -165,10 +172,11 @@ cni-plugins:
 flannel:
   version: v0.28.10  # the newest release whose Go modules could all be verified
   install: bin
+  # Digests of v0.28.10: chenhunghan/bend-vk8s at 3b7d38765c, the only source that was found.
   release:
     image: ghcr.io/flannel-io/flannel:{version}
     member: opt/bin/{file}
-    sha256: f90b69bc851107660de618258cf8ced0c29979e4f8b1f2776118abf850551d2e
+    sha256: f26b2403273cbbce2bdc262c62e7a6e74c0031b139df247fa0fd5801cb9f639d
   modules:
     packages:
       flanneld: github.com/flannel-io/flannel
@@ -180,6 +188,7 @@ flannel:
 coredns:
   version: v1.14.7
   install: image
+  # Digests of v1.14.7: several public repositories.
   release:
     url: https://github.com/coredns/coredns/releases/download/{version}/coredns_{number}_linux_{arch}.tgz
     checksums: "{url}.sha256"
@@ -195,6 +204,7 @@ coredns:
 cri-tools:
   version: v1.36.0  # the newest version that both sources have
   install: bin
+  # Digests of v1.36.0: kubernetes-sigs/kubespray at bd87c7f3f.
   release:
     url: https://github.com/kubernetes-sigs/cri-tools/releases/download/{version}/crictl-{version}-linux-{arch}.tar.gz
     checksums: "{url}.sha256"
@@ -212,6 +222,7 @@ cri-tools:
 pause:  # a whole image. If no release host is reachable, images.py builds one with Debian's catatonit.
   version: "3.10.2"
   install: image
+  # Digests of 3.10.2: kubernetes/k8s.io at ccaa83d6b8.
   release:
     image: registry.k8s.io/pause:{version}
     sha256: f548e0e8e3dc1896ca956272154dde3314e8cc4fde0a57577ee9fa1c63f5baf4
@@ -221,6 +232,7 @@ pause:  # a whole image. If no release host is reachable, images.py builds one w
 kube-network-policies:
   version: v0.8.0
   install: bin
+  # Digests of v0.8.0: kubernetes/k8s.io at ccaa83d6b8.
   release:
     image: registry.k8s.io/networking/kube-network-policies:{version}
     member: bin/{file}
@@ -235,6 +247,7 @@ kube-network-policies:
 metrics-server:
   version: v0.8.1
   install: image
+  # Digests of v0.8.1: kubernetes/k8s.io at ccaa83d6b8.
   release:
     image: registry.k8s.io/metrics-server/metrics-server:{version}
     sha256: b2d2efaf5ac3b366ed0f839d2412a2c4279d4fc2a2a733f12c52133faed36c41
@@ -248,6 +261,7 @@ metrics-server:
 local-path-provisioner:
   version: v0.0.37
   install: image
+  # Digests of v0.0.37: several public repositories.
   release:
     image: rancher/local-path-provisioner:{version}
     member: usr/bin/{file}
@@ -262,6 +276,7 @@ local-path-provisioner:
 metallb:
   version: v0.16.2
   install: image
+  # Digests of v0.16.2: the manifest in metallb/metallb. No source was found for the images.
   release:
     image: quay.io/metallb/{part}:{version}
     member: "{part}"
@@ -282,6 +297,7 @@ traefik:
   version: v3.6.25
   released: v3.7.13  # v3.6 gets no more fixes, and v3.7 needs a Go module that is not published
   install: image
+  # Digests of v3.7.13: several public repositories. Those of the definitions are from Kubespray.
   release:
     image: traefik:{version}
     member: usr/local/bin/{file}
@@ -299,21 +315,25 @@ traefik:
     module: sigs.k8s.io/gateway-api
     folder: config/crd/standard
     later:
-      v3.7: https://github.com/kubernetes-sigs/gateway-api/releases/download/v1.6.1/standard-install.yaml
-      v3.8: https://github.com/kubernetes-sigs/gateway-api/releases/download/v1.7.0/standard-install.yaml
+      v3.7:
+        url: https://github.com/kubernetes-sigs/gateway-api/releases/download/v1.6.1/standard-install.yaml
+        sha256: 24d931f22abd8e40c973264319ead7cfa09d0fb7716b7ab1ee2ff174cb063a73
+      v3.8:
+        url: https://github.com/kubernetes-sigs/gateway-api/releases/download/v1.7.0/standard-install.yaml
 
 # ---- Only clusters with helmCharts obtain Helm. It runs on the build host and on the control planes.
 
 helm:
   version: v4.3.3
   install: bin
+  # Digests of v4.3.3: kubernetes-sigs/kubespray at bd87c7f3f.
   release:
     url: https://get.helm.sh/helm-{version}-linux-{arch}.tar.gz
     checksums: "{url}.sha256sum"
     member: linux-{arch}/{file}
     sha256:
-      amd64: ""
-      arm64: ""
+      amd64: 6cdf79e68da335e67f615c89c9ff090ff4733dbfef5ee8fd5f93ffbdd7460656
+      arm64: 4df87b2eb63600185b960efb3eb16524e4cc50a0165555943639fae4ca462637
   modules:
     packages:
       helm: helm.sh/helm/v4/cmd/helm

@@ -49,17 +49,16 @@ def obtain(component: Component, build_host: BuildHost, *, released: bool) -> Fe
         raise ValueError(f"{component.name} has no definitions")
     cache = build_host.cache
     url = component.fill(sources.url)
-    is_pinned = bool(sources.sha256)
     entry = LockEntry(build_host, _SECTION, url)
     sha256 = entry.verified()
     if sha256 is None or is_missing(component, build_host):
         build_host.require_network(f"the definitions of {component.name}")
         with cache.temporary_folder() as scratch:
             if not released:
-                main = MODULES / component.name if is_pinned else _generated_module(component, build_host, scratch)
+                main = _main_module(component, build_host, scratch)
                 folder = golang.module_folder(main, sources.module, scratch, title=component.name) / sources.folder
                 manifests = [file.read_bytes() for file in sorted(folder.glob("*.yaml"))]
-            elif is_pinned:
+            elif sources.sha256:
                 manifests = [fetch(url, f"sha256:{sources.sha256}", build_host).read_bytes()]
             else:
                 manifests = [fetch_unpinned(url, build_host, limit=MAX_MANIFEST_BYTES)]
@@ -72,7 +71,10 @@ def obtain(component: Component, build_host: BuildHost, *, released: bool) -> Fe
     return Fetched(NAME, path, sha256, path.stat().st_size, origin)
 
 
-def _generated_module(component: Component, build_host: BuildHost, scratch: Path) -> Path:
+def _main_module(component: Component, build_host: BuildHost, scratch: Path) -> Path:
+    """Return the directory with the go.mod of the component's version."""
+    if component.is_pinned:
+        return MODULES / component.name
     folder = scratch / "module"
     folder.mkdir()
     for name, text in generate_module(component, build_host, lambda: None).items():

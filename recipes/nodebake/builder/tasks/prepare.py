@@ -37,6 +37,8 @@ def prepare_build(build: Build, is_update: bool = False) -> None:
     history.check_changes(build)
     for warning in _warnings(build):
         build.host.progress.warn(warning)
+    for note in advisories.age_notes(build.now):
+        build.host.progress.note(note)
     _ = build.mtime  # report an invalid SOURCE_DATE_EPOCH here, once
 
 

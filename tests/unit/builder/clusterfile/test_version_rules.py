@@ -1,5 +1,6 @@
 """The key `versions`, and the warnings about the versions of components."""
 
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.versions import SERIES
 from nodebake.builder.sources.components import components_of, load_components
 from nodebake.builder.util.errors import BakeErrors
+from nodebake.builder.util.progress import Lines
 from tests.support.builder.build_host import FILE, NOW, Host
 
 INGRESS = "addons: {ingress: true, serviceAddresses: [192.168.10.200-192.168.10.220]}\n"
@@ -22,7 +24,7 @@ def load(folder: Path, text: str) -> Cluster:
 
 def test_every_component_can_be_set() -> None:
     series = {name: ".".join(component.version.split(".")[:2]) for name, component in load_components().items()}
-    assert yaml.safe_load(advisories.ADVISORIES.read_text()).keys() <= series.keys()
+    assert yaml.safe_load(advisories.ADVISORIES.read_text()).keys() <= {"reviewed", *series}
     del series["kubernetes"]
     assert series == SERIES
 
@@ -57,6 +59,18 @@ def test_later_minor_versions_and_older_releases_get_warnings(tmp_path: Path) ->
     cluster = load(tmp_path, "versions: {containerd: v2.99.0, etcd: v3.7.0, runc: v1.5.99}")
     names = [warning.name for warning in (*cluster.warnings, *advisories.warnings(cluster))]
     assert [name for name in names if "version" in name] == ["untested-version:containerd", "untested-version:etcd"]
+
+
+@pytest.mark.parametrize(("days", "is_old"), [(90, False), (91, True)])
+def test_a_build_says_when_the_list_of_advisories_is_old(tmp_path: Path, monkeypatch, days: int, is_old: bool) -> None:
+    reviewed = NOW.date() - timedelta(days=days)
+    (tmp_path / "advisories.yaml").write_text(f"reviewed: {reviewed}\n")
+    monkeypatch.setattr(advisories, "ADVISORIES", tmp_path / "advisories.yaml")
+    notes = []
+    monkeypatch.setattr(Lines, "note", lambda _, text: notes.append(text))
+    host = Host(tmp_path)
+    host.record(host.file("c.yaml", FILE))
+    assert any(f"advisories is from {reviewed}" in note for note in notes) == is_old
 
 
 def test_each_build_warns_of_the_advisories_of_a_used_component(tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ from tests.support.servers import body, status
 __all__ = ["hosts"]
 
 PINNED = load_components()
-GATEWAY_API = "https://github.com/kubernetes-sigs/gateway-api/releases/download/v1.6.1/standard-install.yaml"
+GATEWAY_API = "https://github.com/kubernetes-sigs/gateway-api/releases/download/v1.7.0/standard-install.yaml"
 EVERYTHING = """\
 kubernetes: {version: v1.37.99}
 addons: {ingress: true, serviceAddresses: [192.168.10.200-192.168.10.220]}
@@ -46,7 +46,7 @@ def publish(hosts: ReleaseHosts, name: str, version: str) -> None:
 
 @pytest.mark.slow
 def test_every_component_gets_the_version_of_the_cluster_file(hosts: ReleaseHosts, tmp_path: Path) -> None:
-    versions = {name: f"{series}.99" for name, series in SERIES.items()} | {"traefik": "v3.7.99"}
+    versions = {name: f"{series}.99" for name, series in SERIES.items()} | {"traefik": "v3.8.99"}
     build = create_build(tmp_path, versions, EVERYTHING)
     versions["kubernetes"] = "v1.37.99"
     for name, version in versions.items():

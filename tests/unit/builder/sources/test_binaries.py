@@ -523,6 +523,16 @@ def test_a_pinned_digest_is_required(tmp_path: Path, module: Path, go: golang.Go
     assert other.origin.source.endswith("not pinned)")
 
 
+def test_a_new_digest_of_the_release_keeps_what_an_earlier_toolchain_has_compiled(tmp_path: Path, module: Path) -> None:
+    arch = golang.native_arch() or "amd64"
+    file, build_host = build_from_modules(tmp_path, tool("0" * 64))
+    record = build_host.choices.get("components", f"tool/{arch}")
+    build_host.choices.remember("components", f"tool/{arch}", {**record, "toolchain": "go1.26.8"})
+    pin(tmp_path / "pins.yaml", "go1.26.8", file.sha256)
+    [kept] = obtain(tool("1" * 64), arch, new_run(tmp_path))
+    assert kept.origin.source == "modules (go1.26.8)"
+
+
 def test_a_go_file_replaces_upstreams_main_package(tmp_path: Path, module: Path, go: golang.Go) -> None:
     upstream, _ = build_from_modules(tmp_path, tool("0" * 64))
     (module / "tool.go").write_text(MAIN.replace('"tool"', '"a smaller tool"'))

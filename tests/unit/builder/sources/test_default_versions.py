@@ -1,5 +1,6 @@
 """The default version of a component depends on its source."""
 
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -60,6 +61,18 @@ def test_only_a_first_build_asks_the_release_hosts(hosts: ReleaseHosts, tmp_path
     assert versions_of(with_sources(cluster, new_run(tmp_path), probe=True))["containerd"] == RELEASED
     hosts.blocked = {*CDNS, "get.helm.sh"}
     assert versions_of(with_sources(cluster, new_run(tmp_path), probe=True))["containerd"] == COMPILED
+
+
+def test_each_default_has_digests_that_were_taken_for_its_version() -> None:
+    """A digest selects an image, so one that is left from an earlier version would silently install that version."""
+    stated = dict(
+        re.findall(r"^([\w-]+):.*\n(?:  .*\n)*?  # Digests of (\S+): \w", COMPONENTS.read_text(), re.MULTILINE)
+    )
+    defaults = [entry.released or entry for entry in load_components().values()]
+    assert stated == {component.name: component.version for component in defaults}
+    assert ': ""' not in COMPONENTS.read_text()
+    assert [component.name for component in defaults if not component.release.sha256] == ["metallb"]
+    assert all(component.definitions.sha256 for component in defaults if component.definitions)
 
 
 def test_no_downloaded_default_has_a_known_advisory() -> None:
