@@ -844,7 +844,7 @@ def test_a_new_password_reaches_the_machines(thin: Thin) -> None:
         assert sha256(thin.node("single", "only")) != before
     finally:
         file.write_text(f"{PASSWORD}\n")
-        thin.project.doit("cluster=recipes/clusters/single.yaml", "node:only")
+        thin.project.doit("cluster=recipes/clusters/single.yaml", "node:only", "accept=file:puller.password")
 
 
 # -- secrets ----------------------------------------------------------------------------------------------------------
