@@ -21,8 +21,10 @@ from nodebake.builder.site import earlier, last_build, secret_files, stored_file
 from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.util.errors import BakeError
+from tests.conftest import copy_project
 from tests.support.applications.charts import package
 from tests.support.builder.build_host import FILE, NOW, Host
+from tests.support.builder.doit_runs import BuildHost, add_cluster
 
 COMMIT = "git add --all; git commit --quiet --allow-empty --message=build"
 BUCKET = "kubernetes: {etcd: {backupTarget: {url: 'https://s3.example/b', username: a, passwordFile: secrets/s3}}}\n"
@@ -332,3 +334,31 @@ def test_the_command_line_takes_the_key_from_a_pipe(site: Site, tmp_path: Path) 
     environment = os.environ | {"XDG_DATA_HOME": str(tmp_path / "empty")}
     subprocess.run(command, input=key.read_bytes(), cwd=clone.root, env=environment, check=True)
     assert (clone.root / LOGIN).read_text() == secret("hunter-1")
+
+
+@pytest.mark.built
+@pytest.mark.usefixtures("warm_cache")
+def test_doit_builds_the_next_update_in_a_clone(tmp_path: Path) -> None:
+    system = MACHINE.replace("{files", "{type: none, files")
+    text = FILE.replace("name: ha", "name: site") + BUCKET.replace("s3.example", "192.168.10.2") + system + OBJECTS
+    first = add_cluster(copy_project(tmp_path / "first"), "site", text + "media: {type: thin}\n")
+    site = Site(first.file.parent)
+    site.write(".gitignore", "/secrets/\n*.secret.yaml\n")
+    site.write("secrets/s3", "long-enough-hunter\n")
+    site.write("secrets/cifs", "password=hunter-cifs\n")
+    site.write(LOGIN, secret("long-enough-login"))
+    site.shell("git init --quiet")
+    assert "A clone and that key can then build the next update" in first.doit()
+    assert "Nothing to build" in first.doit()
+    site.shell(COMMIT)
+
+    second = BuildHost(copy_project(tmp_path / "second"), "site")
+    site.shell(f"rm -r {second.file.parent}; git clone --quiet . {second.file.parent}")
+    assert "hunter" not in second.doit()
+    assert "Nothing to build" in second.doit()
+    tarballs = [(host.build / "nodes/control-1.tar").read_bytes() for host in (first, second)]
+    assert tarballs[0] == tarballs[1] and not Site(second.file.parent).shell("git status --porcelain")
+    second.file.write_text(second.file.read_text() + "kubelet: {maxPods: 90}\n")
+    assert "control-1" in second.doit("diff")
+    second.doit("update")
+    assert (second.build.parent / "updates/site-update-2.tar").exists()
