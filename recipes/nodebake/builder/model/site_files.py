@@ -30,7 +30,7 @@ class NamedFile(NamedTuple):
 
 @dataclass(frozen=True)
 class StoredFile:
-    """What the secret store knows about one file.
+    """The secret store's record of one file.
 
     Attributes:
         settings: The only settings that get the content. Empty after the file was removed.
