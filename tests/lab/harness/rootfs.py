@@ -105,6 +105,7 @@ FIRMWARE: Mapping[Arch, Root] = {  # UEFI firmware for QEMU
     "amd64": Root(("ovmf",), (*_OPTIONS, "--variant=extract")),
     "arm64": Root(("qemu-efi-aarch64",), (*_OPTIONS, "--variant=extract")),
 }
+KERNEL = Root(("busybox-static", "linux-image-amd64"), (*_OPTIONS, "--variant=extract"))
 NFS_SERVER = Root(("base-files", "netbase", "nfs-ganesha", "nfs-ganesha-mem"), (*_OPTIONS, "--variant=extract"))
 # For the images of the conformance tests.
 NETWORK_CLIENTS = Root(

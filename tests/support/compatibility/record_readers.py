@@ -41,7 +41,7 @@ from nodebake.agent.update.command.claims import earlier_data
 from nodebake.agent.update.coordinator import held_claims
 from nodebake.agent.update.machine import activation
 from nodebake.agent.volume_service import set_aside_expiry
-from nodebake.agent.volumes import set_aside_list, swap, verified_copies
+from nodebake.agent.volumes import set_aside_list, space_report, swap, verified_copies
 from nodebake.agent.volumes.directory import Directory
 from nodebake.protocol import paths, versions
 from nodebake.protocol.artifacts.installer_settings import Settings
@@ -218,6 +218,7 @@ def _volumes(system: System, api: Api) -> dict[str, Any]:
         "held data": swap.whole_label(directory, BOUND_AT),
         "series": series.continued_by(volume),
         "set-aside data": set_aside_list.of_node(node),
+        "full claims": space_report.of_node(node),
         "ages of set-aside data": set_aside_expiry._read(system),
         "verified copies": verified_copies.of_node(node),
         "earlier installation": Findings.of(node),

@@ -38,7 +38,7 @@ from nodebake.agent.update.command.claims import data_rollback
 from nodebake.agent.update.command.claims.earlier_data import EarlierData
 from nodebake.agent.update.machine import activation
 from nodebake.agent.volume_service import set_aside_expiry
-from nodebake.agent.volumes import set_aside_list, swap
+from nodebake.agent.volumes import set_aside_list, space_report, swap
 from nodebake.agent.volumes.directory import Directory
 from nodebake.agent.volumes.set_aside import Entry
 from nodebake.builder.model.files import File
@@ -233,6 +233,9 @@ class Writer:
         entry = self._new(Entry, name="deleted-20270101T000000Z-0123abcd")
         published = self._new(set_aside_list.Listing, "set-aside data", entries=[entry])
         annotations = {set_aside_list.ANNOTATION: json.dumps(asdict(published))}
+        usage = self._new(space_report.Usage, claim="a/b")
+        report = self._new(space_report.Report, "full claims", nearly_full=[usage], unlimited=["a/c"])
+        annotations[space_report.ANNOTATION] = json.dumps(asdict(report))
         self._api.call("PATCH", NODE, {"metadata": {"annotations": annotations}})
         self._api.call("PATCH", NODE, self._new(Findings, "earlier installation").patch())
         confirmed = self.written["verified copies"] = {"claim": self._new(proofs.Proof)}

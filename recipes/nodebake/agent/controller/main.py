@@ -21,7 +21,7 @@ from ..kube.client import METADATA, METADATA_LIST, Api, ApiError
 from ..kube.client_certificates import Authority, Identity
 from ..kube.informer import Informer
 from ..kube.resources import CONFIG_MAPS, NODES
-from . import inventory_configmap
+from . import claim_resizer, inventory_configmap
 from .apply.applier import CONTROLLER_USER, Applier
 from .apply.revocations import Revocations
 from .charts.installer import ChartInstaller
@@ -101,6 +101,7 @@ class Controller:
         self._labeller = NodeLabeller(self._new_api(), self._labelled, self._is_removed)
         self._request_quota = quotas.Quota(self._new_api(), quotas.REQUEST_QUOTA)
         self._event_quota = quotas.Quota(self._new_api(), quotas.EVENT_QUOTA)
+        self._resizer = claim_resizer.ClaimResizer(self._new_api(), self._new_api())
         self._record: Informer[InventoryRecord] = Informer(
             "inventory ConfigMaps",
             self._new_api(),
@@ -171,6 +172,8 @@ class Controller:
         _start_thread("Node labeller", partial(self._labeller.run, self._nodes))
         _start_thread("CSR quota", partial(self._request_quota.run, [self._csrs, self._pod_requests]))
         _start_thread("Event quota", partial(self._event_quota.run, [self._events]))
+        _start_thread("claim informer", self._resizer.claims.run)
+        _start_thread("claim resizer", self._resizer.run)
         _start_thread("chart installer", self._charts.run)
         while True:
             time.sleep(1)

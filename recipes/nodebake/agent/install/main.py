@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
-from nodebake.protocol import paths
+from nodebake.protocol import paths, versions
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.machine.daemons import CONTENT, CONTROLLER
@@ -23,6 +23,7 @@ from ..host.system import System
 from ..status import etcd_disk
 from ..status.first_boot import StepEvent
 from ..status.network import checks as network_checks
+from ..volume_service.limits import projects
 from . import (
     changes,
     cleanup,
@@ -243,6 +244,8 @@ def _run_steps(system: System, artifact: Artifact, reason: Reason, progress: Pro
     if _may_lack_images(system, artifact, reason):
         services.import_images(units)
     progress.begin("clean")
+    if reason.goes_back and versions.minor(version_gap.version_of(artifact)) == "0.5":
+        projects.dissolve_all(system)  # not earlier, because this version's daemon would set the limits again
     _clean_up(system, artifact)
     progress.finish()
     files.write_atomic(system.path(paths.INSTALLED), f"{artifact.digest}\n")

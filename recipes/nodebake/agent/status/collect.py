@@ -24,7 +24,7 @@ from ..host.systemd import Unit
 from ..kube import api_servers
 from ..volume_service import set_aside_expiry, volume_watch
 from ..volume_service.cloner import freezer
-from ..volumes import set_aside_list
+from ..volumes import set_aside_list, space_report
 from ..volumes.set_aside_list import Listing
 from . import addons, apparmor, certificates, cluster_objects, endpoints, etcd_disk, first_boot, health, target
 from .addons import Addon
@@ -62,6 +62,7 @@ class Status:
         backup_target: On machines with a backup target, the state of the uploads.
         volumes: On control planes of a cluster with claims, the state of their copies.
         set_aside: The data of deleted claims and the replaced data on this machine.
+        unlimited_claims: The claims of this machine's pods that have no limit, although their file system has quotas.
         operating_system: The running image, or None if the machine has its own Linux.
         boot_mirror: The RAID 1 of the boot disks, or None if the machine has one boot disk.
         nodebake_version: The version of the agent.
@@ -86,6 +87,7 @@ class Status:
     backup_target: str = ""
     volumes: str = ""
     set_aside: Listing = field(default_factory=Listing)
+    unlimited_claims: list[str] = field(default_factory=list)
     operating_system: RunningOs | None = None
     boot_mirror: Mirror | None = None
     nodebake_version: str = NODEBAKE_VERSION
@@ -118,6 +120,9 @@ def gather(system: System, now: datetime | None = None) -> Status:
         status.warnings += data_disks.warnings(system)
         status.problems += volume_watch.problems(system) + set_aside_expiry.problems(system) + freezer.problems(system)
         status.set_aside = set_aside_list.of_machine(system)
+        space = space_report.of_machine(system)
+        status.warnings += [text for _, text in space.warnings(status.machine.node)]
+        status.unlimited_claims = space.unlimited
     _check_etcd(system, status, unit_names)
     _check_cluster_objects(system, status)
     status.target, deviations = target.state(system)

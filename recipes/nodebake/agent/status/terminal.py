@@ -15,7 +15,7 @@ from nodebake.protocol.tables import WIDTH, lay_out
 
 from ..host.identity import Machine
 from ..host.systemd import Unit
-from ..volumes import set_aside_list
+from ..volumes import set_aside_list, space_report
 from .certificates import Certificate, first_deadline
 from .cluster_objects import Release
 from .collect import Status
@@ -87,6 +87,8 @@ def lines(status: Status, *, colour: bool, summarize: bool = False, now: datetim
         page.add_list("volume copies", [status.volumes])
     if status.set_aside.count:
         page.add_list("set aside", [f"{status.set_aside.describe()}. {set_aside_list.advice(status.machine.node)}"])
+    if status.unlimited_claims:
+        page.add_list("claim sizes", [space_report.describe_unlimited(", ".join(status.unlimited_claims))])
     if status.healthy or not summarize:  # an add-on that needs attention is also a warning
         page.add_table("add-ons", [_Row([addon.key, addon.state]) for addon in status.addons])
         page.add_table("Helm releases", [_release_row(release) for release in status.releases])

@@ -7,6 +7,7 @@ import os
 import stat
 from collections.abc import Iterable
 from contextlib import suppress
+from pathlib import Path
 
 from nodebake.protocol.errors import AgentError
 
@@ -14,6 +15,7 @@ from ..host.system import System
 from ..volumes import calls, scan, set_aside, swap, tar_stream
 from ..volumes.directory import BusyError, Directory, LocalVolume, declared, pinned, pods_with, without_links
 from ..volumes.set_aside import Entry
+from .limits import projects
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +38,8 @@ def hold_new() -> None:
 def inspect(system: System, volume: LocalVolume) -> calls.State:
     """Return the facts for a restore's plan."""
     directory = adopted(system, volume)
-    existing = next(place for place in (directory.path, *directory.path.parents) if place.exists())
+    # New data is written beside the volume. Inside of it, the file system would report only the room below its limit.
+    existing = directory.path if directory.is_mount else next(filter(Path.exists, directory.path.parents))
     is_lost = directory.is_lost(volume.bound_at)
     label = swap.whole_label(directory, volume.bound_at)
     replaced = {entry.name for kind in (swap.REPLACED, set_aside.BEFORE) for entry in directory.work.glob(f"{kind}*")}
@@ -120,6 +123,8 @@ def finish_swap(directory: Directory, bound_at: int, label: str = "") -> list[st
     if record.source.startswith(swap.WHOLE):
         aside = directory.work / record.aside
         return [str(aside)] if aside.exists() else []
+    if swap.subdirectory_of(record.aside) and directory.content.exists():
+        projects.dissolve(directory.content)
     replaced = record.finish(directory)
     swap.record_whole(directory, bound_at, label or record.source[: swap.MAX_LABEL], record.aside)
     return replaced

@@ -21,6 +21,7 @@ from . import containers, headroom
 from .cloner import clone_space
 from .cloner.clone import TOP, Clone
 from .holds import LOCK_S, NEW, finish_swap, hold_directory, release_directory
+from .limits import projects
 
 _UNMOUNT_S = 120
 _CHECK_S = 0.05
@@ -68,6 +69,7 @@ def replace_data(
                 if not was_lost and swap.whole_label(directory, volume.bound_at) == "":
                     release_directory(directory, volume.bound_at)
                 raise
+            projects.prepare_restored(directory)
         if not label:
             release_directory(directory, volume.bound_at)
     return calls.Replaced(replaced, abbreviate(list(map(printable, left_out))))

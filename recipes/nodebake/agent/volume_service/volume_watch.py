@@ -56,6 +56,7 @@ class Watcher:
 
     Attributes:
         awaited: The directories of the lost volumes that pods wait for. Other threads may read it.
+        used: NAMESPACE/CLAIM -> volume, for the claims of the pods. Other threads may read it.
     """
 
     def __init__(self, system: System, node: str, on_change: Callable[[], object]) -> None:
@@ -67,6 +68,7 @@ class Watcher:
         self._volumes: dict[_Use, LocalVolume | None] = {}
         self._claims: dict[str, Json] = {}
         self.awaited: set[str] = set()
+        self.used: dict[str, LocalVolume] = {}
 
     def reconcile(self) -> float:
         """Check the volumes if necessary, and return the seconds until the next call."""
@@ -101,6 +103,7 @@ class Watcher:
         checked = ((claim, self._problem(claim, volumes[claim], now, rebuilds[claim])) for claim in sorted(volumes))
         lost = {claim: line for claim, line in checked if line}
         self.awaited = {volumes[claim].path for claim in lost}
+        self.used = volumes
         lines = list(lost.values())
         if "".join(lines) != (self._system.text(paths.LOST_VOLUMES) or ""):
             write_atomic(self._system.path(paths.LOST_VOLUMES), "".join(lines), mode=0o644)

@@ -107,6 +107,11 @@ class Directory:
         """True if the data belongs to a claim from before this machine's installation, which has not come back."""
         return self.is_declared and not self._known.exists() and self._mark() not in ("", "0", _HELD)
 
+    @property
+    def was_held(self) -> bool:
+        """True if a provisioned volume was ever held, as it is for each restore and each move."""
+        return bool(self._mark())
+
     @contextmanager
     def locked(self, task: str = "restore", *, patience_s: float = 0) -> Iterator[None]:
         """Exclude other processes with the same task, or raise BusyError. Holding and releasing count as a restore."""

@@ -13,6 +13,7 @@ from typing import Any
 
 import yaml
 
+from nodebake.builder.addons.storage import objects as storage
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.kubernetes import MinorVersion
 from nodebake.builder.model.resources import labelled, resource
@@ -21,6 +22,7 @@ from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.portable_yaml import LOADER
 from nodebake.protocol.artifacts.parts import ACCESS, TAINT_KEYS, TAINTED_NODES, fill_placement
 from nodebake.protocol.kubernetes.helm_records import POLICY, REVISION_LABEL
+from nodebake.protocol.kubernetes.volume_sizes import LIMITED
 from nodebake.protocol.updates.rollout import PROBE_LABEL
 
 GROUP = "admissionregistration.k8s.io"
@@ -211,6 +213,41 @@ def fast_failover(cluster: Cluster) -> list[Object]:
         reinvocationPolicy="Never",
         mutations=[{"patchType": "JSONPatch", "jsonPatch": patch}],
     )
+
+
+def claim_sizes(kubernetes: MinorVersion) -> list[Object]:
+    """Return the policies that give new local volumes a limit, and that keep the size of an enlarged claim.
+
+    A claim cannot shrink. So an update or a rollback would fail if its manifest or chart still had the earlier size.
+    """
+    user = "request.userInfo.username"
+    is_local = f"object.spec.?storageClassName.orValue('') == '{storage.STORAGE_CLASS}'"
+    # `restore machine` creates the volumes of earlier versions again, which must not give them a limit.
+    is_provisioner = f"{user} == 'system:serviceaccount:{storage.HOME}:{storage.NAME}'"
+    mark = {"expression": f"Object{{metadata: Object.metadata{{annotations: {{'{LIMITED}': 'true'}}}}}}"}
+    size = "spec.resources.requests.storage"
+    is_nodebake = f"{user} in ['nodebake:apply', 'nodebake:helm']"
+    is_shrunk = f"quantity(object.{size}).isLessThan(quantity(oldObject.{size}))"
+    keep = {"expression": f"[JSONPatch{{op: 'replace', path: '/{size.replace('.', '/')}', value: oldObject.{size}}}]"}
+    return [
+        *_mutating(
+            kubernetes,
+            "nodebake-limit-new-volumes",
+            matchConstraints={"resourceRules": [_rule("", "persistentvolumes", "CREATE")]},
+            matchConditions=[{"name": "provisioned", "expression": f"{is_local} && {is_provisioner}"}],
+            reinvocationPolicy="Never",
+            mutations=[{"patchType": "ApplyConfiguration", "applyConfiguration": mark}],
+        ),
+        *_mutating(
+            kubernetes,
+            "nodebake-keep-claim-sizes",
+            failurePolicy="Ignore",  # the API server then explains what is wrong with the claim
+            matchConstraints={"resourceRules": [_rule("", "persistentvolumeclaims", "UPDATE")]},
+            matchConditions=[{"name": "shrunk", "expression": f"{is_nodebake} && {is_local} && {is_shrunk}"}],
+            reinvocationPolicy="Never",
+            mutations=[{"patchType": "JSONPatch", "jsonPatch": keep}],
+        ),
+    ]
 
 
 def placement(cluster: Cluster) -> list[Object]:

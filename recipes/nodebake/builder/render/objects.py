@@ -57,6 +57,7 @@ def other_objects(cluster: Cluster, image: Mapping[str, str]) -> list[Object]:
         *admission.probe_binding(cluster.kubernetes),
         *admission.fast_failover(cluster),
         *admission.placement(cluster),
+        *(admission.claim_sizes(cluster.kubernetes) if cluster.local_storage else ()),
         *(_coredns(cluster, image["coredns"]) if cluster.core_dns else ()),
         _probe(image["pause"]),
         *_storage(cluster),
@@ -225,7 +226,9 @@ def _controller() -> list[Object]:
         rule(certificates, "certificatesigningrequests/approval", "patch update"),
         rule(certificates, "signers", "approve", resourceNames=signers),
         rule("", "nodes", "get list watch patch"),
-        rule("", "events", "list watch"),
+        rule("", "events persistentvolumeclaims", "list watch"),
+        rule("", "persistentvolumes", "get patch"),
+        rule("", "persistentvolumeclaims/status", "patch"),
         rule(admission.GROUP, "validatingadmissionpolicies", "get patch", resourceNames=quota),
     ]
     namespace_rules = [

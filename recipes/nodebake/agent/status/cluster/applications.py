@@ -26,7 +26,10 @@ from ...controller.inventory import title
 from ...controller.objects import object_record
 from ...host.log import abbreviate, printable
 from ...host.system import System
+from ...kube.as_node import is_ready
 from ...kube.client import Api
+from ...kube.resources import NODES
+from ...volumes import space_report
 from . import copies, deleted_objects, deleted_workloads, last_backups, recreated_claims, running
 from .overview import Application, Kind, Overview, Problem, Release
 from .running import Running
@@ -64,6 +67,8 @@ class _Reader:
             self._check_workloads()
         with self._checking(Kind.RESTORE, "look for the claims of dead machines"):
             self._check_machines()
+        with self._checking(Kind.WORKLOAD, "look for full claims and disks"):
+            self._check_space()
         with self._checking(Kind.WORKLOAD, "look for deleted objects"):
             self._check_deletions()
         with self._checking(Kind.BACKUP, "read the state of the backups"):
@@ -122,6 +127,17 @@ class _Reader:
         self._problems += [
             Problem(Kind.MACHINE, [name], text) for name, text in machine_restores.advice(self._api, pods)
         ]
+
+    def _check_space(self) -> None:
+        unlimited = []
+        for node in filter(is_ready, self._api.items(NODES)):  # the claims of a dead node may have moved
+            name = node["metadata"]["name"]
+            with self._checking(Kind.WORKLOAD, f"look for full claims and disks on {name}"):
+                report = space_report.of_node(node)
+                self._problems += [Problem(Kind.SPACE, names, text) for names, text in report.warnings(name)]
+                unlimited += report.unlimited
+        if unlimited:
+            self._overview.notes.append(space_report.describe_unlimited(abbreviate(sorted(unlimited))))
 
     def _check_deletions(self) -> None:
         if self._running is None:

@@ -13,6 +13,7 @@ class Kind(StrEnum):
     MACHINE = "machine"
     CLUSTER = "cluster"
     RESTORE = "restore"
+    SPACE = "space"
     RELEASE = "release"
     WORKLOAD = "workload"
     BACKUP = "backup"

@@ -6,6 +6,7 @@ from nodebake.builder.addons import parts
 from nodebake.builder.addons.parts import READ, Inputs
 from nodebake.builder.model.resources import resource, rule
 from nodebake.builder.util.compact_json import Object
+from nodebake.protocol.kubernetes.volume_sizes import PROVISIONER
 
 NAME = "local-path-provisioner"
 HOME = "nodebake-storage"
@@ -68,7 +69,8 @@ def objects(inputs: Inputs) -> list[Object]:
         "storage.k8s.io/v1",
         "StorageClass",
         STORAGE_CLASS,
-        provisioner="rancher.io/local-path",
+        provisioner=PROVISIONER,
+        allowVolumeExpansion=True,
         volumeBindingMode="WaitForFirstConsumer",
         reclaimPolicy="Delete",
     )

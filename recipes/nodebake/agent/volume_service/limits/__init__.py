@@ -1,0 +1,1 @@
+"""Limit each provisioned volume to its size, and report the claims and the disks that run short."""
