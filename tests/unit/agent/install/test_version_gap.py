@@ -11,6 +11,7 @@ from nodebake.agent.install import version_gap
 from nodebake.agent.install.artifact import Artifact, Reason
 from nodebake.agent.install.store import generation_store
 from nodebake.agent.update import progress
+from nodebake.agent.volume_service.limits import projects
 from nodebake.builder.render import overlays
 from nodebake.builder.util.installation import PACKAGE
 from nodebake.protocol import paths
@@ -92,10 +93,16 @@ def test_a_late_machine_follows_a_confirmed_update_and_cannot_go_back(
     assert "cannot return to Nodebake 0.4.0" in capsys.readouterr().err and machine.release == "3"
 
 
-def test_a_machine_rolls_back_to_0_5(machine: Machine) -> None:
-    install(machine, "0.5.0", FIRST)
+@pytest.mark.parametrize("version", ["0.5.0", NODEBAKE_VERSION])
+def test_only_a_rollback_to_0_5_removes_the_limits_of_claims(
+    machine: Machine, version: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    dissolved = []
+    monkeypatch.setattr(projects, "dissolve_all", dissolved.append)
+    install(machine, version, FIRST)
     assert machine.install(artifact(machine, NODEBAKE_VERSION, NEWEST)) == 0
     assert cli.main(["install", "--reason=rollback"]) == 0 and machine.release == "1"
+    assert len(dissolved) == (version == "0.5.0")
 
 
 @pytest.mark.parametrize(("is_finished", "is_stable"), [(True, True), (True, False), (False, True)])
