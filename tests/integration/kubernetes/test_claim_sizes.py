@@ -9,6 +9,7 @@ import subprocess
 import uuid
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -32,6 +33,7 @@ from nodebake.protocol.kubernetes.volume_sizes import PROVISIONER, limit_of
 from nodebake.protocol.types import Json
 from tests.support import samples
 from tests.support.backup.machine_site import pod_spec
+from tests.support.kubernetes import plane
 from tests.support.kubernetes.plane import Stand, begun, eventually, is_ready
 from tests.support.machines.layout import on_loopback
 
@@ -45,14 +47,18 @@ GIB = 1 << 30
 
 @pytest.fixture(scope="module")
 def stand(binaries: Path, module_path: Path) -> Iterator[Stand]:
-    with begun(module_path, binaries, on_loopback(samples.single())) as (stand, server):
+    cluster = on_loopback(replace(samples.single(), local_storage="/srv"))
+    with begun(module_path, binaries, cluster) as (stand, server):
         server.until_true(lambda: is_ready(stand.admin), "ready")
         options = (
             "--controllers=*,-nodelifecycle,-daemonset",
             "--leader-elect=false",
             "--pvclaimbinder-sync-period=1s",
         )
-        with stand.daemon(stand.artifact(1)), stand.machine.running("kube-controller-manager.service", *options):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(plane, "IMAGES", {**plane.IMAGES, objects.NAME: "none", objects.HELPER: "none"})
+            artifact = stand.artifact(1)
+        with stand.daemon(artifact), stand.machine.running("kube-controller-manager.service", *options):
             stand.applied(1)
             stand.register(NODE, ready=True)
             eventually(
