@@ -94,7 +94,7 @@ class ShortDisk:
 
 @dataclass(frozen=True)
 class Report:
-    """What needs attention on one node.
+    """The claims and the disks of one node that need attention.
 
     Attributes:
         nearly_full: The claims of its pods that should be enlarged.

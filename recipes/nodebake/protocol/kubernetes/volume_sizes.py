@@ -1,4 +1,4 @@
-"""Which provisioned volumes have their size as a limit."""
+"""Decide whether the size of a provisioned volume is its limit."""
 
 from __future__ import annotations
 
