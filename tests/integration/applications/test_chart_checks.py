@@ -146,6 +146,27 @@ def test_a_chart_that_helm_refuses_hides_no_other_mistake(site: Site) -> None:
     assert_errors(site.errors(), expected)
 
 
+def test_a_node_port_cannot_take_a_port_of_the_machines(site: Site) -> None:
+    ports = "spec: {type: NodePort, ports: [{port: 80, protocol: UDP, nodePort: %d}]}"
+    balancer = "spec: {type: LoadBalancer, externalTrafficPolicy: Local, healthCheckNodePort: 22, ports: [{port: 1}]}"
+    site.objects = [
+        service("web", port=443),
+        service("api", port=6443),
+        item("Service", "udp", ports % 6444),
+        item("Service", "overlay", ports % 8472),
+        item("Service", "balancer", balancer),
+        item("Service", "headless", "spec: {clusterIP: None}"),
+    ]
+    site.chart("etcd", service("etcd", port=2379))
+    expected = [
+        ("own.yaml:6: ", "TCP port 6443 for the API server"),
+        ("Service overlay", "UDP port 8472 for the pod network"),
+        ("Service balancer", "TCP port 22 for SSH"),
+        ("app/etcd", "TCP port 2379 for etcd clients"),
+    ]
+    assert_errors(site.errors("kubernetes: {apiServer: {extraArgs: {service-node-port-range: 20-32767}}}"), expected)
+
+
 SETTINGS = """\
 networking: {serviceSubnet: 10.77.0.0/24}
 kubernetes:

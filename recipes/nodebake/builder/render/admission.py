@@ -95,6 +95,12 @@ def _helm_record_names() -> list[Object]:
     )
 
 
+def for_services(name: str, validations: list[dict[str, str]]) -> list[Object]:
+    """Return a policy that validates Services, after the API server has allocated their addresses and ports."""
+    services = _rule("", "services", "CREATE UPDATE")
+    return _validating(name, matchConstraints={"resourceRules": [services]}, validations=validations)
+
+
 def request_quota() -> list[Object]:
     """Return the policy that rejects new certificate requests from machines that already have too many.
 

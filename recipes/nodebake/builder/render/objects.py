@@ -14,7 +14,7 @@ from nodebake.builder.credentials.profiles import CONTENT_API_USER
 from nodebake.builder.model import sizing
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.model.resources import ADDON_LABEL, LOW_PORTS, RBAC, grant, labelled, resource, rule
-from nodebake.builder.render import admission, operator_objects
+from nodebake.builder.render import admission, node_ports, operator_objects
 from nodebake.builder.util import portable_yaml
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.quoting import word
@@ -58,6 +58,7 @@ def other_objects(cluster: Cluster, image: Mapping[str, str]) -> list[Object]:
         *admission.fast_failover(cluster),
         *admission.placement(cluster),
         *(admission.claim_sizes(cluster.kubernetes) if cluster.local_storage else ()),
+        *node_ports.policy(cluster),
         *(_coredns(cluster, image["coredns"]) if cluster.core_dns else ()),
         _probe(image["pause"]),
         *_storage(cluster),

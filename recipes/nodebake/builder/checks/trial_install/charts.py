@@ -42,7 +42,7 @@ from nodebake.builder.formats.helm import ChartInputs, Forms
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster, HelmChart
 from nodebake.builder.model.files import NamedImage
-from nodebake.builder.render import admission, kinds, monitoring, objects, operator_objects
+from nodebake.builder.render import admission, kinds, monitoring, node_ports, objects, operator_objects
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError, BakeErrors, Location, printable
@@ -168,6 +168,7 @@ def _own_objects(cluster: Cluster, materials: Materials, applied: Sequence[Manif
     items += monitoring.objects(view, b"", [*items, *others])
     items = [item for item in items if kinds.group_kind(item)[0] != admission.GROUP]
     items += admission.from_files(cluster.kubernetes)
+    items += node_ports.policy(cluster)
     places = {
         kinds.title(item): f"the add-on {addon.key}"
         for addon in addons.ALL
