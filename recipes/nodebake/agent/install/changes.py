@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from nodebake.protocol import paths
 from nodebake.protocol.artifacts.manifest import Part
-from nodebake.protocol.machine import restarts
+from nodebake.protocol.machine import kubelet_state, restarts
 from nodebake.protocol.machine.restarts import Content, Impact
 from nodebake.protocol.typed_json import Reader, UnreadableRecord
 
@@ -29,6 +29,15 @@ def impact_of(system: System, artifact: Artifact) -> Impact:
     sources = artifact.files()
     installed = {path: system.path(path) for path in (*installed_files(system), *sources)}
     return restarts.impact(_read(installed), _read(sources)).including(_pending(system, artifact))
+
+
+def outdated_kubelet_state(system: System, artifact: Artifact) -> list[str]:
+    """Return the kubelet's state files that it would refuse with the artifact's settings."""
+    before, after = (
+        {path: machine.text(path) or "" for path in kubelet_state.CONFIGURATION}
+        for machine in (system, artifact.node_files)
+    )
+    return kubelet_state.outdated(before, after)
 
 
 def keeps_software(system: System, artifact: Artifact) -> bool:

@@ -302,6 +302,8 @@ def _write_files(system: System, artifact: Artifact, impact: Impact) -> None:
     # The controller would apply the new objects at once. A CustomResourceDefinition that an API server accepts just
     # before that server stops stays unusable for minutes.
     controller = [CONTROLLER] if CONTROLLER in impact.restarted else []
+    # Before the files, which afterwards no longer show the change.
+    services.remove_kubelet_state(system, changes.outdated_kubelet_state(system, artifact))
     operator_units.disable_removed(system, artifact.node_files)
     write_files.write_all(system, artifact, lambda removed: services.stop([*removed, *controller]))
     machine_settings.restore_originals(system)

@@ -147,6 +147,15 @@ def stop(units: Sequence[str]) -> None:
             run([f"{paths.CURRENT_PAYLOAD}/bin/nft", "delete", "table", "inet", table])
 
 
+def remove_kubelet_state(system: System, state_files: Sequence[str]) -> None:
+    """Stop the kubelet, which would write these files again, and remove the files. Its pods keep running."""
+    if state_files:
+        run(["systemctl", "stop", "kubelet.service"], seconds=120)  # unchecked, because a new machine lacks the unit
+    for path in state_files:
+        log.info("removing %s, because the kubelet's settings change", path)
+        system.path(path).unlink(missing_ok=True)
+
+
 def wait_for_restarts(units: Sequence[str]) -> None:
     """Give systemd some time to restart these units. An earlier health check would fail, and cause a long pause."""
     deadline = time.monotonic() + _MAX_PAUSE_S

@@ -17,6 +17,7 @@ from nodebake.protocol.versions import NODEBAKE_VERSION, REQUIRED_NODEBAKE, is_t
 
 from ..host import generations, last_rollout
 from ..host.system import System
+from . import changes
 from .artifact import Artifact, Reason
 from .store import generation_store
 
@@ -56,6 +57,13 @@ def check_update(system: System, artifact: Artifact, reason: Reason) -> None:
             " or its workloads are not stable",
             f"Finish the update to Nodebake {REQUIRED_NODEBAKE} first. To accept a workload as it is, add:"
             " --accept-unstable NAMESPACE/NAME",
+        )
+    # After a failure, the installed agent restores the machine, and that of 0.5 would leave the kubelet's new state.
+    if brings_new_release and versions.minor(installed) == "0.5" and changes.outdated_kubelet_state(system, artifact):
+        raise InstallError(
+            ExitCode.UNSAFE_VERSION,
+            f"{action}: the update also changes the kubelet's CPU or memory manager, which Nodebake 0.5 cannot undo",
+            "Build this update with the previous kubelet.config, and change that setting with the next update",
         )
 
 

@@ -11,11 +11,15 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from nodebake.builder.checks import dry_runs
+import yaml
+
+from nodebake.builder.checks import dry_runs, kubelet_managers
 from nodebake.builder.checks.dry_runs import UNKNOWN_FIELD, DryRun, Fields, difference
 from nodebake.builder.clusterfile import locations, schema, settings_rules
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.findings import Loc
+from nodebake.builder.model.settings import merge
+from nodebake.builder.render import overlays
 from nodebake.builder.util.errors import BakeError
 
 _UNKNOWN_FLAG = re.compile("unknown flag|flag provided but not defined")
@@ -67,7 +71,7 @@ def check(cluster: Cluster, programs: Mapping[str, Path], folder: Path) -> None:
     Args:
         cluster: The cluster, whose file is read again to locate errors.
         programs: Name -> file, for the build host's architecture. The files need not be executable. The settings of
-            those needed_programs() that are left out are not checked.
+            those needed_programs() that are left out are not checked, except those of the kubelet's managers.
         folder: An empty folder, from which programs can be started. The caller removes it.
 
     Raises:
@@ -78,11 +82,12 @@ def check(cluster: Cluster, programs: Mapping[str, Path], folder: Path) -> None:
     errors: dict[str, BakeError] = {}  # pools repeat the mistakes in the cluster's settings
     for section in _sections(cluster):
         kind = section.kind
-        if kind.name not in programs:
-            continue
-        if kind not in runs:
+        if kind.name in programs and kind not in runs:
             runs[kind] = kind(cluster, programs[kind.name], folder)
-        for mistake in _mistakes(runs[kind], section.fields):
+        mistakes = list(_mistakes(runs[kind], section.fields)) if kind in runs else []
+        if kind is dry_runs.Kubelet and not mistakes:
+            mistakes += _mistakes_of_managers(cluster, section.fields)
+        for mistake in mistakes:
             error = _located(cluster, section, mistake)
             errors[str(error)] = error
     if errors:
@@ -141,6 +146,13 @@ def _mistakes(run: DryRun, fields: Fields) -> Iterator[_Mistake]:
                 yield mistake
         removed.append(mistake.meant or str(mistake.path[-1]))
         fields = _renamed(fields, mistake.path, None)
+
+
+def _mistakes_of_managers(cluster: Cluster, fields: Fields) -> Iterator[_Mistake]:
+    files = overlays.settings(cluster.payload_view, dry_runs.Kubelet.role, {"pause": "any"})
+    defaults = next(file.data or b"" for file in files if file.path == "/etc/kubernetes/kubelet.yaml")
+    for finding in kubelet_managers.findings(merge(yaml.safe_load(defaults), fields)):
+        yield _Mistake(finding.loc, finding.problem, finding.remedy)
 
 
 def _mentions(message: str, name: object) -> bool:

@@ -206,10 +206,21 @@ REQUIRED: Final = (
     ),
     Rule("kubelet", "cpuManagerPolicy", "none|static", "Write none or static."),
     Rule("kubelet", "memoryManagerPolicy", "None|Static", "Write None or Static."),
+    Rule(
+        "kubelet",
+        "cpuManagerPolicyOptions.* topologyManagerPolicyOptions.prefer-closest-numa-nodes",
+        "[01tTfF]|[tT]rue|TRUE|[fF]alse|FALSE",
+        'Write "true" or "false", with quotes.',
+    ),
+    Rule("kubelet", "topologyManagerPolicyOptions.max-*", "[89]|[1-9][0-9]+", 'Write "8" or more, with quotes.'),
+    Rule("kubelet", "qosReserved.*", "(100|[0-9]{1,2})%", "Write a percentage like 50%."),
+    Rule("kubelet", "configMapAndSecretChangeDetectionStrategy", "Get|Cache|Watch", "Write Get, Cache or Watch."),
+    Rule("kubelet", "syncFrequency", "[^-].*", "Write a duration like 1m."),
+    Rule("kubelet", "evictionHard.* evictionSoft.*", r"(?![0.]+([a-zA-Z]|$)).*", "To disable the threshold, write 0%."),
     Rule("kubelet", "tlsMinVersion", "VersionTLS1[23]", "Write VersionTLS12 or VersionTLS13."),
     Rule(
         "kubelet",
-        "containerLogMaxSize kubeReserved.* systemReserved.*",
+        "containerLogMaxSize kubeReserved.* reservedMemory.limits.* systemReserved.*",
         _QUANTITY,
         "Write a quantity like 500m or 100Mi.",
     ),
@@ -257,6 +268,16 @@ _SIGNALS: Final = (
 KUBELET_KEYS: Final[Mapping[str, tuple[str, ...]]] = {
     **dict.fromkeys(("evictionHard", "evictionMinimumReclaim", "evictionSoft", "evictionSoftGracePeriod"), _SIGNALS),
     **dict.fromkeys(("kubeReserved", "systemReserved"), ("cpu", "ephemeral-storage", "memory", "pid")),
+    "cpuManagerPolicyOptions": (
+        "align-by-socket",
+        "distribute-cpus-across-cores",
+        "distribute-cpus-across-numa",
+        "full-pcpus-only",
+        "prefer-align-cpus-by-uncorecache",
+        "strict-cpu-reservation",
+    ),
+    "qosReserved": ("memory",),
+    "topologyManagerPolicyOptions": ("max-allowable-numa-nodes", "prefer-closest-numa-nodes"),
 }
 
 

@@ -103,7 +103,7 @@ def _image_archives(build: Build, _: Programs) -> Sequence[BakeWarning]:
 
 
 def _settings(build: Build, programs: Programs) -> Sequence[BakeWarning]:
-    if programs:
+    if settings.needed_programs(build.cluster):
         with build.host.cache.temporary_folder() as folder:
             settings.check(build.cluster, programs, folder)
     return ()

@@ -26,7 +26,7 @@ from typing import NamedTuple
 from .. import paths, versions
 from ..artifacts.parts import LISTINGS, PartDescription
 from ..typed_json import UnreadableRecord
-from . import netplan
+from . import kubelet_state, netplan
 from .daemons import BALANCER, CONTENT, CONTROLLER, METRICS, NETWORK_POLICIES, enabled_units
 
 # In paths.PROGRAM_DIGESTS, these keys have the IDs of two layers. Processes keep loading files from both layers.
@@ -304,6 +304,10 @@ def _needs_drain(before: Files, after: Files) -> bool:
         old, new = (json.loads(files[paths.VERSIONS].text) for files in (before, after))
         role = json.loads(after[paths.NODE_JSON].text)["role"]
         if versions.needs_drain(role, old, new):
+            return True
+        # Running containers keep the CPUs and the memory that the kubelet is about to forget.
+        old, new = ({path: content.text for path, content in files.items()} for files in (before, after))
+        if kubelet_state.outdated(old, new):
             return True
         # Pods that Multus has attached to a device lose that network when the device is deleted.
         old, new = (netplan.parse(files[paths.NETWORK].text) for files in (before, after))

@@ -16,6 +16,7 @@ from nodebake.builder.render import overlays
 from nodebake.builder.util.installation import PACKAGE
 from nodebake.protocol import paths
 from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.machine import kubelet_state
 from nodebake.protocol.updates.ancestry import Head
 from nodebake.protocol.updates.rollout import Rollout
 from nodebake.protocol.updates.target import Build, ClusterTarget
@@ -91,6 +92,12 @@ def test_a_late_machine_follows_a_confirmed_update_and_cannot_go_back(
 
     assert cli.main(["install", "--reason=rollback"]) == ExitCode.UNSAFE_VERSION
     assert "cannot return to Nodebake 0.4.0" in capsys.readouterr().err and machine.release == "3"
+
+
+def test_the_update_from_0_5_cannot_change_a_manager_of_the_kubelet(machine: Machine) -> None:
+    install(machine, "0.5.0", FIRST)
+    machine.write(kubelet_state.CONFIGURATION[1], "cpuManagerPolicy: static\n")
+    assert "change that setting with the next update" in str(check(machine)["remedy"])
 
 
 @pytest.mark.parametrize("version", ["0.5.0", NODEBAKE_VERSION])

@@ -38,6 +38,7 @@ MISTAKES = [
     (flag("apiServer", "audit-policy-file: a"), "audit", "Nodebake manages", "apiServer.auditPolicy"),
     (flag("apiServer", "audit-log-path: a"), "audit", "Nodebake manages", "/var/log/kubernetes/audit.log"),
     (flag("apiServer", "admission-control-config-file: a"), "admission", "Nodebake manages", "podSecurity"),
+    (field("kubelet", "configMapAndSecretChangeDetectionStrategy: watch"), "watch", "cannot set", "or Watch"),
     (field("kubelet", "tlsCipherSuites: []"), "tls", "Nodebake manages", "AES-GCM"),
     (field("kubeProxy", "metricsBindAddress: '0.0.0.0:1'"), "'", "cannot set", "0.0.0.0:10249"),
     (flag("apiServer", "--v: 2"), "--v", "not a flag name", "without leading dashes"),
