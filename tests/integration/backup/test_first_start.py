@@ -202,7 +202,7 @@ def test_a_workers_disk_keeps_the_applications_back_without_a_target(site: Site)
         site.starts()
 
 
-def test_only_a_place_to_look_delays_a_first_installation_and_only_for_the_stated_time(
+def test_only_a_place_to_look_delays_a_first_installation_and_only_claims_wait_for_longer(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     artifact = site.artifact(has_target=False)
@@ -211,13 +211,16 @@ def test_only_a_place_to_look_delays_a_first_installation_and_only_for_the_state
 
     (artifact / "rclone.conf").touch()
     gate = first_start.FirstStart(artifact)
+    gate.close_gate(site.stand.admin)
     record = inventory_configmap.InventoryRecord(desired.inventory, deployed=desired.inventory, withholds=True)
     assert gate.review(site.stand.admin, desired.inventory, record)[0] == record
     later = time.monotonic() + first_start.PATIENCE_S
     monkeypatch.setattr(first_start, "time", Mock(monotonic=lambda: later))
     found = replace(record, earlier="the backup target has the backups")
     assert gate.review(site.stand.admin, desired.inventory, found)[0] == found
-    assert not gate.review(site.stand.admin, desired.inventory, record)[0].withholds
+    released, _ = gate.review(site.stand.admin, desired.inventory, record)
+    assert not released.withholds
+    assert "pods with claims wait" in gate.review(site.stand.admin, desired.inventory, released)[1]
 
 
 def create_pods(api: Api) -> None:
