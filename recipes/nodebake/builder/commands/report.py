@@ -87,7 +87,8 @@ def what_to_save(build: Build) -> str:
     return (
         f"\nThe key of the secret store is {key}\n"
         "It is the one thing to save, for example in a password manager, and it never changes.\n"
-        f"Commit the site with {folder}. A clone and that key can then build the next update."
+        f"Commit the site with {folder}. A clone and that key can then build the next update.\n"
+        "The store also keeps your secret files, but not the image archives or certificates that git ignores."
     )
 
 
