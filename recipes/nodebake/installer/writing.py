@@ -26,6 +26,8 @@ from nodebake.protocol.artifacts.disk_layout import ARRAY, EMPTY_BYTES, ESP_SIZE
 from nodebake.protocol.errors import AgentError
 
 _MOUNT_POINT = Path("/written")
+# With sectors of 4096 bytes, any disk can replace one half of a mirror. -K: a discard can take minutes.
+_FORMAT_ROOT = ("mkfs.xfs", "-f", "-K", "-L", "nodebake", "-s", "size=4096", "-c", f"options={os_image.XFS_FEATURES}")
 # In bytes
 _CHUNK = 1 << 20
 _BLOCK = 4096
@@ -75,9 +77,8 @@ class Installation:
             volume = stack.enter_context(_new_array(halves, self._array_uuid)) if self._array_uuid else halves[0]
             if self._recovery_key:
                 volume = stack.enter_context(encryption.encrypted(volume, self._recovery_key))
-            options = ("-T", "default", "-m", "0", "-E", "nodiscard,lazy_itable_init=1")
-            run("mkfs.ext4", "-q", "-F", "-L", disk_layout.ROOT_NAME, *options, volume)
-            folder = stack.enter_context(mounted(volume, "ext4", _MOUNT_POINT, "rw"))
+            run(*_FORMAT_ROOT, volume)
+            folder = stack.enter_context(mounted(volume, "xfs", _MOUNT_POINT, "rw"))
             for name in (disk_layout.TARBALL, disk_layout.RECOVERY_KEY):
                 (folder / name).parent.mkdir(0o700, parents=True)
             _copy(self._root, folder)
@@ -94,7 +95,7 @@ class Installation:
         with (
             _extent(device, ROOT_START + header, self._root_size - header, "--read-only") as partition,
             encryption.unlocked(partition) if self._recovery_key else nullcontext(partition) as volume,
-            mounted(volume, "ext4", _MOUNT_POINT) as folder,
+            mounted(volume, "xfs", _MOUNT_POINT) as folder,
         ):
             archives = (disk_layout.TARBALL, disk_layout.PAYLOAD)
             compare(folder, {name: content for name, content in self._root.items() if name not in archives})

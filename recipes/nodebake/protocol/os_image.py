@@ -34,6 +34,7 @@ ARGUMENTS = "args"  # the only file of a slot that differs between machines, see
 # In the image
 VERSION_FILE = "/usr/lib/nodebake/os-version"
 ESP_TEMPLATE = "/usr/lib/nodebake/esp"
+XFS_FEATURES = "/usr/share/xfsprogs/mkfs/lts_6.12.conf"  # for mkfs.xfs: what the kernel of a rollback can still mount
 
 IMAGE_SOURCE = "/run/nodebake-image-source"  # the device whose copy the initrd took, if the slot's own is damaged
 

@@ -35,6 +35,7 @@ MODULES = """ahci nvme megaraid_sas mpt3sas mpi3mr smartpqi qla2xxx usb-storage 
     bnx2x bnxt_en i40e ice igb ixgbe mlx5_core tg3 virtio_net usbhid nfsv4 iscsi_tcp dm-crypt xfs
     8021q bonding br_netfilter nf_tables overlay vxlan"""
 FILES = """usr/sbin/sshd usr/sbin/apparmor_parser usr/sbin/mount.nfs usr/sbin/iscsiadm usr/sbin/mkfs.xfs
+    usr/sbin/xfs_logprint usr/sbin/xfs_repair usr/share/xfsprogs/mkfs/lts_6.12.conf
     usr/lib/firmware/intel/ice/ddp/ice.pkg usr/lib/firmware/bnx2x usr/lib/firmware/tigon/tg3.bin
     etc/apparmor.d/unix-chkpwd etc/apparmor.d/abstractions/base usr/sbin/mdadm
     etc/lvm/lvm.conf etc/systemd/system/sysinit.target.wants/systemd-pstore.service

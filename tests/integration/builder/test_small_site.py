@@ -65,7 +65,7 @@ pools:
     labels: {topology.kubernetes.io/zone: hall-1, node-role.kubernetes.io/worker: ""}
     extraNetworks: [{subnet: 10.30.0.0/24, firstAddress: 10.30.0.21, interface: ens2}]
     operatingSystem:
-      disks: [{device: /dev/disk/by-path/pci-0000:3b:00.0-nvme-1, filesystem: ext4, mountPoint: /srv/data}]
+      disks: [{device: /dev/disk/by-path/pci-0000:3b:00.0-nvme-1, filesystem: xfs, mountPoint: /srv/data}]
     volumes: [{name: data, path: /srv/data, size: 900Gi}]
   - name: gpu
     role: worker

@@ -13,6 +13,7 @@ from nodebake.protocol import paths
 from tests.lab.etcd.etcd_machine import REFUSALS, etcdctl
 from tests.lab.harness.scenario import Baker
 from tests.lab.harness.server import Server, alone
+from tests.lab.install.installer_media import check_quotas
 from tests.support.manual.runbook import steps
 
 pytestmark = [pytest.mark.vm, pytest.mark.needs("swtpm_setup")]
@@ -52,6 +53,8 @@ def install(machine: Server, passphrase: str) -> None:
     machine.expect("is up and healthy", failures=REFUSALS)
     finished = 'cd /var/lib/nodebake && test -e installed -a -z "$(ls seed)"'
     machine.wait(lambda: machine.run(finished), 200, "first boot has finished, and has removed the seed")
+    check_quotas(machine, "/")
+    check_quotas(machine, paths.ETCD_DATA)
 
 
 def replace_the_data_disk(machine: Server) -> None:
@@ -75,7 +78,7 @@ def replace_the_data_disk(machine: Server) -> None:
 
 
 def test_only_the_tpm_and_the_recovery_key_open_the_disk(bake: Baker, tmp_path: Path) -> None:
-    disks = f"operatingSystem: {{disks: [{{device: {DATA_DISK}, mountPoint: /var/lib/etcd}}]}}"
+    disks = f"operatingSystem: {{disks: [{{device: {DATA_DISK}, filesystem: xfs, mountPoint: /var/lib/etcd}}]}}"
     bake.write("encrypted", disks, 'operatingSystem: {kernelArgs: ["console=ttyS1,115200"]}')
     with alone(bake.project, "encrypted", "etcd-1") as machine:
         bake.project.share_choices("encrypted")
@@ -114,6 +117,7 @@ def test_only_the_tpm_and_the_recovery_key_open_the_disk(bake: Baker, tmp_path: 
         machine.send(f"{key}\r")
         machine.wait(lambda: machine.run("true"), 300, "the machine has started")
         assert VALUE in etcdctl(machine, "get kept")
+        assert "checking the file system" in machine.run("journalctl -b -u 'systemd-fsck@*'").stdout
         machine.run(f"cryptsetup open --test-passphrase --token-only {DATA_DISK}")
         log.write_text(machine.run(f"cryptsetup token export --token-id=31 {DATA_DISK}").stdout)
         assert bake.run("encrypted", "reveal", str(log)).split()[-1] == key

@@ -12,25 +12,30 @@ pytestmark = pytest.mark.vm
 FILL = """
 mkdir -p /srv/fill && cd /srv/fill
 for size in 1G 32M 1M 4K; do while fallocate -l $size "$(mktemp -p .)"; do :; done; sync; done
-test "$(stat -f -c %f /)" -le "$(cat /sys/fs/ext4/vda2/reserved_clusters)" && ! head -c 1M /dev/zero >last
+test "$(stat -f -c %a /)" -le 256 && ! head -c 1M /dev/zero >last
 """
 HAS_NO_HOLES = 'test $(($(stat -c "%b * %B - %s" /var/lib/etcd.img))) -ge 0'
 PROCESS = "systemctl show --property=MainPID etcd"
 
 
-def test_etcd_writes_and_restarts_on_a_full_disk(bake: Baker) -> None:
+@pytest.mark.parametrize("filesystem", ["xfs", "ext4"])
+def test_etcd_writes_and_restarts_on_a_full_disk(bake: Baker, filesystem: str) -> None:
     bake.write("encrypted", "operatingSystem: {diskEncryption: false}", "media: {isoPassphrase: false}")
-    bake.run("encrypted", "disk:etcd-1")
     with alone(bake.project, "encrypted", "etcd-1") as machine:
         machine.secure_boot = False
-        machine.disks[0].write_image(bake.project.root / "build/encrypted/disks/etcd-1.raw.gz")
-        machine.eject("cidata")
+        if filesystem == "ext4":
+            bake.run("encrypted", "disk:etcd-1")
+            machine.disks[0].write_image(bake.project.root / "build/encrypted/disks/etcd-1.raw.gz")
+            machine.eject("cidata")
         machine.power_on()
         machine.expect("reserving 7.", failures=REFUSALS)  # a quarter of the grown file system
         machine.expect("is up and healthy", failures=REFUSALS)
+        assert machine.run("findmnt --noheadings --output FSTYPE /").stdout == f"{filesystem}\n"
         machine.run(f"fstrim --all; {HAS_NO_HOLES}")
+        # For one call of fallocate, XFS needs free space for the whole range, even if the file has most of it.
+        machine.run("fallocate -l $(($(stat -f -c '%a * %S' /) - (4 << 30))) /srv/large")
         enlarge = runbook.section("free-up-disk-space").rpartition("```sh\n")[2].partition("```")[0]
-        machine.run(f"set -e\n{enlarge.replace('SIZE', '10G')}{HAS_NO_HOLES}")
+        machine.run(f"set -e\n{enlarge.replace('SIZE', '10')}{HAS_NO_HOLES}")
         assert int(machine.run("df --output=size -B1 /var/lib/etcd | tail -1").stdout) > 9 << 30
 
         process = machine.run(PROCESS).stdout

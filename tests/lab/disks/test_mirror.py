@@ -9,18 +9,21 @@ from nodebake.protocol.artifacts.installer_settings import DiskRule
 from tests.lab.harness.lab import Lab
 from tests.lab.harness.scenario import Baker
 from tests.lab.harness.server import FAILURES, Server, server
-from tests.lab.install.installer_media import NAME, REFUSALS, STARTED, Media, power_cycle
+from tests.lab.install.installer_media import (
+    END_FIRST_BOOT,
+    NAME,
+    REFUSALS,
+    STARTED,
+    Media,
+    check_quotas,
+    power_cycle,
+    wait_for_login,
+)
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.vm]
 
 # tail would seek in the file, which efivarfs refuses.
 RECORDED_HALVES = "cat /sys/firmware/efi/efivars/NodebakeMirror-* | tail -c +5 | wc -w"
-# With the fake payload, first boot would try again forever, and cloud-init would delay each start.
-END_FIRST_BOOT = """set -e
-systemctl is-active cloud-final
-systemctl disable --now --no-reload nodebake-first-boot
-touch /etc/cloud/cloud-init.disabled
-"""
 MAKE_VOLUMES = """set -e
 for disk in vdc vdd; do
     printf ',64M\\n,64M\\n' | sfdisk --label gpt --lock /dev/$disk
@@ -47,11 +50,6 @@ def machine(media: Media) -> Iterator[Server]:
         yield machine
 
 
-def wait_for_login(machine: Server) -> None:
-    machine.expect("login:")
-    machine.wait(lambda: machine.run("true"), 200, "SSH works")
-
-
 def install(machine: Server) -> None:
     machine.power_on()
     machine.expect("writing /dev/vda and /dev/vdb", failures=REFUSALS)
@@ -60,6 +58,7 @@ def install(machine: Server) -> None:
     machine.wait(lambda: machine.run(END_FIRST_BOOT), 200, "cloud-init has finished")
     state = machine.read("/proc/mdstat")
     assert "[UU]" in state and "resync" not in state
+    check_quotas(machine, "/")
     assert machine.run("efibootmgr").stdout.count("Nodebake") == 2
     assert machine.run(RECORDED_HALVES).stdout == "2\n"
     failed = machine.run("systemctl --failed --no-legend --plain").stdout.splitlines()

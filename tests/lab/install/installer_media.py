@@ -1,6 +1,7 @@
 """ISOs with the real installer and a fake payload, and fixtures for an emulated server that starts them."""
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -11,8 +12,10 @@ from nodebake.builder.artifacts import seed
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.artifacts.operating_system.media import BootFiles
 from nodebake.builder.clusterfile import validation
+from nodebake.builder.lab import host
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.sources import records
+from nodebake.protocol.artifacts.disk_layout import ROOT_START
 from tests.lab.harness.lab import Lab
 from tests.lab.harness.scenario import Baker, temporary_baker
 from tests.lab.harness.server import FAILURES, Server, server
@@ -22,6 +25,12 @@ from tests.support.install.installer import seed_documents
 NAME = "worker-1"
 STARTED = "Nodebake: starting slot a"
 REFUSALS = (*FAILURES, "  -> ")
+# With the fake payload, first boot would try again forever, and cloud-init would delay each start.
+END_FIRST_BOOT = """set -e
+systemctl is-active cloud-final
+systemctl disable --now --no-reload nodebake-first-boot
+touch /etc/cloud/cloud-init.disabled
+"""
 
 
 class Media:
@@ -63,3 +72,26 @@ def machine(media: Media) -> Iterator[Server]:
 def power_cycle(machine: Server) -> None:
     machine.crash()
     machine.power_on()
+
+
+def wait_for_login(machine: Server) -> str:
+    """Wait until SSH works. Return the console's output up to the login prompt."""
+    output = machine.expect("login:")
+    machine.wait(lambda: machine.run("true"), 200, "SSH works")
+    return output
+
+
+def check_quotas(machine: Server, mount_point: str) -> None:
+    """Assert that a file system is XFS, and enforces project quotas."""
+    state = machine.run("xfs_quota", "-x", "-c", "state -p", mount_point).stdout
+    assert "Enforcement: ON" in state, state
+
+
+@contextmanager
+def root_partition(machine: Server) -> Iterator[str]:
+    """Yield a device on the host for the root partition of a machine that is off."""
+    device = host.run(["losetup", "--find", "--show", f"--offset={ROOT_START}", machine.disks[0].path]).stdout.strip()
+    try:
+        yield device
+    finally:
+        host.run(["losetup", "--detach", device])

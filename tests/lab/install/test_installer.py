@@ -18,7 +18,7 @@ from tests.lab.harness.lab import Lab
 from tests.lab.harness.scenario import BOOT, Baker
 from tests.lab.harness.server import FAILURES, Disk, Server, server
 from tests.lab.install import installer_media
-from tests.lab.install.installer_media import NAME, REFUSALS, STARTED, Media, power_cycle
+from tests.lab.install.installer_media import NAME, REFUSALS, STARTED, Media, power_cycle, root_partition
 from tests.support.manual import runbook
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.vm]
@@ -46,6 +46,7 @@ def boot_entries(machine: Server) -> int:
     return len(re.findall(pattern, variables, re.DOTALL))
 
 
+@pytest.mark.needs("mkfs.xfs")
 def test_a_stick_installs_the_only_empty_disk(machine: Server, media: Media, tmp_path: Path) -> None:
     machine.drive = "usb-stick"
     with_data = machine.new_disk("sata")
@@ -60,8 +61,9 @@ def test_a_stick_installs_the_only_empty_disk(machine: Server, media: Media, tmp
     machine.expect(STARTED, failures=REFUSALS)
     machine.crash()
     assert with_data.last_write() == before
-    root = f"{machine.disks[0].path}?offset={2049 << 20}"
-    assert "Mode:  0700" in host.run(["debugfs", "-R", "stat /var/lib/nodebake/seed", root]).stdout
+    with root_partition(machine) as device:
+        mode = host.run(["xfs_db", "-r", "-c", "path /var/lib/nodebake/seed", "-c", "print core.mode", device]).stdout
+    assert mode == "core.mode = 040700\n"
 
     machine.eject("cidata")
     machine.drive = "cd"

@@ -9,7 +9,7 @@ from nodebake.builder.clusterfile.fields import Malformed
 MAX_LENGTH: Final = 900  # characters. The kernel reads 2,047, including Nodebake's own arguments
 _ARGUMENT: Final = r"([A-Za-z]|\d\w*\.)[\w.-]*(=[\w.,:;=+/@!$%^-]*)?"
 _CONSOLE: Final = r"console=(tty0|hvc\d|tty(S|AMA)\d\d?(,(9600|19200|38400|57600|115200)(n8r?)?)?)"
-_MODULES: Final = "loop|squashfs|overlay|softdog|v?fat|ext4|isofs|efivarfs|dm_mod|dm_crypt|md_mod|raid1"
+_MODULES: Final = "loop|squashfs|overlay|softdog|v?fat|ext4|xfs|isofs|efivarfs|dm_mod|dm_crypt|md_mod|raid1"
 # Reason -> pattern of a name, or of a whole argument. The kernel treats "-" like "_".
 _REFUSED: Final = {
     "Nodebake finds and mounts the system itself": (

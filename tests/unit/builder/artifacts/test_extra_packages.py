@@ -78,13 +78,13 @@ def test_a_packages_link_packs_no_file_of_the_build_host(tmp_path: Path) -> None
 
 
 def test_a_link_that_leaves_the_image_only_later_is_refused(tmp_path: Path) -> None:
-    """The initrd gets a copy of /etc/mke2fs.conf after all links are back."""
+    """The initrd gets a copy of /etc/passwd after all links are back."""
     (tmp_path / "key").write_text("secret")
     root = tmp_path / "root"
-    tree.write(root, File("etc/mke2fs.conf", data=b""))
-    links = {"etc/mke2fs.conf": Path("resolv.conf"), "run/stub": tmp_path / "key"}
+    tree.write(root, File("etc/passwd", data=b""))
+    links = {"etc/passwd": Path("resolv.conf"), "run/stub": tmp_path / "key"}
     deb = debs.build(tmp_path / "agent.deb", {"etc/resolv.conf": "", **links})
-    with pytest.raises(tree.UnusablePackage, match="replaces the file /etc/mke2fs"), tree.extra_packages([deb], root):
+    with pytest.raises(tree.UnusablePackage, match="replaces the file /etc/passwd"), tree.extra_packages([deb], root):
         tree.write(root, File("etc/resolv.conf", link="../run/stub"))
 
 

@@ -15,6 +15,7 @@ from nodebake.builder.clusterfile.fields import Malformed
         ("systemd.debug-shell=ttyS0", "root shell"),
         ("cloud-init=disabled", "the seed"),
         ("modprobe.blacklist=nouveau,dm-crypt", "turns off"),
+        ("module_blacklist=xfs", "turns off"),
         ("apparmor=0", "turns off"),
         ("lsm=lockdown,bpf", "turns off"),
     ],

@@ -12,7 +12,7 @@ import re
 import shutil
 from pathlib import Path
 
-from nodebake.protocol import paths
+from nodebake.protocol import os_image, paths
 from nodebake.protocol.artifacts.disk_layout import EMPTY_BYTES, FAST_DERIVATION, read_ends
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
@@ -37,6 +37,9 @@ _REQUIRE_ONE_DISK = """\
 ExecStartPre=sh -c '! blkid -c /dev/null -t LABEL={label} -s UUID -o value | sort -u | sed 1d | grep -q . || \\
     ! echo cannot mount {label}: two disks have this label. Remove the outdated disk, and reboot'
 """
+# Only Nodebake's own operating system has this program, and not in 0.5.0.
+_CHECK_XFS = "/usr/lib/nodebake/check-xfs"
+_XFS_HAS_QUOTAS = "/proc/fs/xfs/xqm"
 
 
 def check(system: System, node_files: System) -> None:
@@ -137,11 +140,22 @@ def _write_mount_unit(system: System, disk: Disk) -> None:
         files.write_atomic(drop_in, f"{_HEADER}[Unit]\nJobRunningTimeoutSec={timeout}\n")
     fsck = f"systemd-fsck@{escape(source[1:])}.service"
     drop_in = system.path(f"{UNIT_FOLDER}/{fsck}.d/nodebake.conf")
-    files.write_atomic(drop_in, _HEADER + _REQUIRE_ONE_DISK.format(label=disk.label))
+    checks = _REQUIRE_ONE_DISK.format(label=disk.label)
+    settings = f"What={source}\nWhere={disk.mount_point}\nType={disk.filesystem}\n"
+    if disk.filesystem == "xfs":
+        options = _xfs_options(system)
+        checks += f"ExecStartPost=sh -c 'test ! -e {_CHECK_XFS} || {_CHECK_XFS} {source} {options}'\n"
+        settings += f"Options={options}\nTimeoutSec=1h\n"  # the first mount with quotas counts all files
+    files.write_atomic(drop_in, _HEADER + checks)
     units = " ".join([*required, fsck])
-    text = f"{_HEADER}[Unit]\nRequires={units}\nAfter={units}\n"
-    text += f"[Mount]\nWhat={source}\nWhere={disk.mount_point}\nType={disk.filesystem}\n"
+    text = f"{_HEADER}[Unit]\nRequires={units}\nAfter={units}\n[Mount]\n{settings}"
     files.write_atomic(system.path(unit_path(disk.mount_point)), text)
+
+
+def _xfs_options(system: System) -> str:
+    """Return the mount options that enforce project quotas. A kernel without quotas would refuse to mount the disk."""
+    run(["modprobe", "xfs"])
+    return "prjquota" if system.exists(_XFS_HAS_QUOTAS) else "defaults"
 
 
 def _labels_in_units(system: System) -> dict[str, str]:
@@ -225,13 +239,16 @@ def _opens(device: Path) -> bool:
 def _format(system: System, disk: Disk) -> None:
     log.info("formatting the empty disk %s for %s", disk.device, disk.mount_point)
     device = str(_device(system, disk))
+    mkfs = [f"mkfs.{disk.filesystem}", "-q"]
+    if disk.filesystem == "xfs" and slots.running(system):
+        mkfs += ["-c", f"options={os_image.XFS_FEATURES}"]
     if not system.exists(paths.RECOVERY_KEY):
-        _run(disk, f"mkfs.{disk.filesystem}", "-q", "-L", disk.label, device)
+        _run(disk, *mkfs, "-L", disk.label, device)
         return
     run(["cryptsetup", "close", _UNFINISHED])  # of an interrupted run
     _run(disk, "cryptsetup", "luksFormat", "-q", f"--label={_UNFINISHED}", *FAST_DERIVATION, device, paths.RECOVERY_KEY)
     _run(disk, "/usr/lib/nodebake/unlock-disk", device, _UNFINISHED)
-    _run(disk, f"mkfs.{disk.filesystem}", "-q", f"/dev/mapper/{_UNFINISHED}")
+    _run(disk, *mkfs, f"/dev/mapper/{_UNFINISHED}")
     _run(disk, "cryptsetup", "close", _UNFINISHED)
     _run(disk, "cryptsetup", "open", "--test-passphrase", *_WITH_TPM, device)
     _run(disk, "cryptsetup", "config", f"--label={disk.label}", device)

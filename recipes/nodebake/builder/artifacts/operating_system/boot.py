@@ -60,9 +60,7 @@ def write_initrd(root: Path, boot_packages: Path, image: Path, target: Path, too
         File("/etc/initrd-release", link="../usr/lib/os-release"),
     ]
     files += [File(f"/{name}", link=f"usr/{name}") for name in ("bin", "lib", "lib64", "sbin")]
-    files += [
-        File(f"/etc/{name}", source=root / "etc" / name) for name in ("group", "machine-id", "mke2fs.conf", "passwd")
-    ]
+    files += [File(f"/etc/{name}", source=root / "etc" / name) for name in ("group", "machine-id", "passwd")]
     files += [File(f"/etc/systemd/system-generators/{name}", link="/dev/null") for name in _MASKED_GENERATORS]
     for path in (*_drivers(root), *(path for pattern in _COPIED for path in root.glob(pattern))):
         # Debian lacks some firmware. Behind an absolute link are the build host's own files.

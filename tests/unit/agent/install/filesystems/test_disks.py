@@ -1,6 +1,7 @@
 """Format image files with the real blkid and mkfs.ext4."""
 
 import os
+import re
 import shlex
 import subprocess
 from pathlib import Path
@@ -52,6 +53,24 @@ def test_an_empty_disk_is_formatted_once(machine: Machine, disk: Path, services:
     assert machine.install(machine.artifact("c")) == 0
     assert not list(machine.path("/etc/systemd/system").glob("srv*"))
     assert disk.read_bytes() == formatted
+
+
+@pytest.mark.needs("mkfs.xfs")
+@pytest.mark.parametrize(("has_quotas", "options"), [(True, "prjquota"), (False, "defaults")])
+def test_xfs_has_quotas_if_the_kernel_has(machine: Machine, disk: Path, has_quotas: bool, options: str) -> None:
+    os.truncate(disk, 320 << 20)
+    if has_quotas:
+        machine.write("/proc/fs/xfs/xqm", "")
+    assert machine.install(artifact(machine, "a", filesystem="xfs")) == 0
+    assert f"\nOptions={options}\n" in machine.path(f"/etc/systemd/system/{UNIT}").read_text()
+    (drop_in,) = machine.path("/etc/systemd/system").glob("systemd-fsck@*/nodebake.conf")
+    assert re.search(rf"check-xfs /dev/disk/by-label/nb-\w+ {options}'", drop_in.read_text())
+
+
+def test_ext4_gets_no_quotas(machine: Machine, disk: Path) -> None:
+    machine.write("/proc/fs/xfs/xqm", "")
+    assert machine.install(artifact(machine, "a")) == 0
+    assert "Options=" not in machine.path(f"/etc/systemd/system/{UNIT}").read_text()
 
 
 @pytest.mark.parametrize("is_same_disk", [True, False])
