@@ -30,6 +30,7 @@ END_FIRST_BOOT = """set -e
 systemctl is-active cloud-final
 systemctl disable --now --no-reload nodebake-first-boot
 touch /etc/cloud/cloud-init.disabled
+touch /var/lib/nodebake/accounts.json  # without this file, sshd starts only after ten minutes
 """
 
 
