@@ -4,7 +4,6 @@ There is no kubelet, scheduler or provisioner. A thread stands for them, and the
 """
 
 import io
-import json
 import os
 import re
 import subprocess
@@ -45,15 +44,12 @@ from nodebake.agent.volume_service.set_aside_publisher import Publisher
 from nodebake.agent.volumes import set_aside, set_aside_list, tar_stream, verified_copies
 from nodebake.agent.volumes.directory import Directory
 from nodebake.builder.addons.storage import objects
-from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
-from tests.support import samples
 from tests.support.applications import operators
-from tests.support.backup import backup_programs, volume_nodes, volume_site
-from tests.support.kubernetes.plane import Stand, begun, eventually, is_ready
-from tests.support.machines.layout import on_loopback
+from tests.support.backup import backup_plane, volume_nodes, volume_site
+from tests.support.kubernetes.plane import Stand, eventually
 
 pytestmark = [pytest.mark.built, pytest.mark.needs("root")]
 
@@ -246,36 +242,25 @@ class Site:
 
 @pytest.fixture(scope="module")
 def running(binaries: Path, module_path: Path) -> Iterator[Site]:
-    system = System(module_path / "machine")
-    subprocess.run(["mount", "--mkdir", "-t", "tmpfs", "--make-private", "machine", system.root], check=True)
-    try:
-        write_atomic(system.path(paths.NODE_JSON), json.dumps({"cluster": "site", "node": "control-1"}))
-        for key in (paths.ETCD_BACKUP_KEY, paths.OBJECTS_KEY):
-            write_atomic(system.path(key), subprocess.check_output(["age-keygen"]).split()[-1] + b"\n")
-        programs = backup_programs.unpack(module_path)
-        backup_programs.configure(system, BackupTarget(str(system.root)), programs)
-        with (
-            backup_target.attached(system) as target,
-            begun(module_path, binaries, on_loopback(samples.single())) as (stand, server),
-        ):
-            repository.keys(system)[-1].of_cluster(target).run("init")
-            server.until_true(lambda: is_ready(stand.admin), "ready")
-            with stand.daemon(stand.artifact(1)):
-                stand.applied(1)
-            stand.register(NODE, ready=True)
-            labels = {"pod-security.kubernetes.io/enforce": "restricted"}
-            stand.admin.call("POST", "/api/v1/namespaces", {"metadata": {"name": "shop", "labels": labels}})
-            site = Site(stand, system, programs, target)
-            stop = threading.Event()
-            thread = threading.Thread(target=site.run_pods, args=[stop])
-            controllers = "--controllers=*,-nodelifecycle,-daemonset"
-            with stand.machine.running("kube-controller-manager.service", controllers, "--leader-elect=false"):
-                thread.start()
-                yield site
-                stop.set()
-                thread.join()
-    finally:
-        subprocess.run(["umount", "--lazy", system.root], check=True)
+    with (
+        backup_plane.started(module_path, binaries) as (stand, system, programs),
+        backup_target.attached(system) as target,
+    ):
+        repository.keys(system)[-1].of_cluster(target).run("init")
+        with stand.daemon(stand.artifact(1)):
+            stand.applied(1)
+        stand.register(NODE, ready=True)
+        labels = {"pod-security.kubernetes.io/enforce": "restricted"}
+        stand.admin.call("POST", "/api/v1/namespaces", {"metadata": {"name": "shop", "labels": labels}})
+        site = Site(stand, system, programs, target)
+        stop = threading.Event()
+        thread = threading.Thread(target=site.run_pods, args=[stop])
+        controllers = "--controllers=*,-nodelifecycle,-daemonset"
+        with stand.machine.running("kube-controller-manager.service", controllers, "--leader-elect=false"):
+            thread.start()
+            yield site
+            stop.set()
+            thread.join()
 
 
 @pytest.fixture
@@ -530,8 +515,8 @@ def test_a_lost_instance_of_an_operator_gets_a_new_claim_or_its_copy_but_no_empt
     assert not problems()
     subprocess.run(["rm", "-r", site.directory("pg-1")], check=True)
     remedy = "let the operator copy it: kubectl -n shop delete pvc/pg-1 pvc/pg-1-wal pod/pg-1"
-    eventually(lambda: remedy in problems(), "the node reports the claim", 20)
-    assert "--empty" not in problems() and "`kubectl nodebake restore shop/pg-1`" in problems()
+    line = f"the data of the claim shop/pg-1 is gone. Run: kubectl nodebake restore machine {NODE}"
+    eventually(lambda: problems() == line, "the node reports the claim", 20)
     with pytest.raises(AgentError, match=f"(?s)would not fill an empty volume.*{remedy}"):
         run("shop/pg-1", "--empty", "--yes")
     assert not site.directory("pg-1").exists()

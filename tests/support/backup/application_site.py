@@ -5,7 +5,6 @@ directories exist, and its application fills an empty volume with a blank databa
 """
 
 import base64
-import json
 import os
 import subprocess
 import threading
@@ -25,13 +24,10 @@ from nodebake.agent.kube.resources import VOLUMES
 from nodebake.agent.volume_service.set_aside_publisher import Publisher
 from nodebake.agent.volumes import set_aside
 from nodebake.builder.addons.storage import objects
-from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
 from nodebake.protocol.types import Json
-from tests.support import samples
-from tests.support.backup import backup_programs
-from tests.support.kubernetes.plane import Stand, begun, is_ready
-from tests.support.machines.layout import on_loopback
+from tests.support.backup import backup_plane
+from tests.support.kubernetes.plane import Stand
 
 NODE = "worker-1"
 BLANK = "a blank database"
@@ -156,31 +152,19 @@ class Site:
 @contextmanager
 def started(folder: Path, binaries: Path) -> Iterator[Site]:
     """Yield a cluster with a backup target. Nodebake's controller has not run yet."""
-    system = System(folder / "machine")
-    subprocess.run(["mount", "--mkdir", "-t", "tmpfs", "--make-private", "machine", system.root], check=True)
-    try:
-        identity = {"cluster": "site", "node": "control-1", "role": "control-plane"}
-        write_atomic(system.path(paths.NODE_JSON), json.dumps(identity))
-        for key in (paths.ETCD_BACKUP_KEY, paths.OBJECTS_KEY):
-            write_atomic(system.path(key), subprocess.check_output(["age-keygen"]).split()[-1] + b"\n")
-        programs = backup_programs.unpack(folder)
-        backup_programs.configure(system, BackupTarget(str(system.root)), programs)
-        with begun(folder, binaries, on_loopback(samples.single())) as (stand, server):
-            server.until_true(lambda: is_ready(stand.admin), "ready")
-            _join(stand, system)
-            site = Site(stand, system, programs)
-            stop = threading.Event()
-            thread = threading.Thread(target=site.run_node, args=[stop])
-            options = ("--controllers=*,-nodelifecycle,-daemonset", "--leader-elect=false", "--kube-api-qps=500")
-            with stand.machine.running("kube-controller-manager.service", *options, "--pvclaimbinder-sync-period=1s"):
-                thread.start()
-                try:
-                    yield site
-                finally:
-                    stop.set()
-                    thread.join()
-    finally:
-        subprocess.run(["umount", "--lazy", system.root], check=True)
+    with backup_plane.started(folder, binaries) as (stand, system, programs):
+        _join(stand, system)
+        site = Site(stand, system, programs)
+        stop = threading.Event()
+        thread = threading.Thread(target=site.run_node, args=[stop])
+        options = ("--controllers=*,-nodelifecycle,-daemonset", "--leader-elect=false", "--kube-api-qps=500")
+        with stand.machine.running("kube-controller-manager.service", *options, "--pvclaimbinder-sync-period=1s"):
+            thread.start()
+            try:
+                yield site
+            finally:
+                stop.set()
+                thread.join()
 
 
 def _join(stand: Stand, system: System) -> None:

@@ -16,7 +16,6 @@ from urllib.parse import quote, urlencode
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.kubernetes import workloads
 from nodebake.protocol.types import Json
 
 from ..host.files import write_atomic
@@ -66,7 +65,6 @@ class Watcher:
         self._pods_changed_at = 0
         self._due = 0.0
         self._volumes: dict[_Use, LocalVolume | None] = {}
-        self._claims: dict[str, Json] = {}
         self.awaited: set[str] = set()
         self.used: dict[str, LocalVolume] = {}
 
@@ -91,16 +89,14 @@ class Watcher:
         with connect_as_node(self._system) as connection:
             response = connection.exchange("GET", f"/api/v1/pods?{query}", limit=None)
             clock_offset = parsedate_to_datetime(response.date).timestamp() - time.monotonic()
-            uses = {use: pod for pod in json.loads(response.checked())["items"] for use in _claims_of(pod)}
-            self._claims = {use.claim: self._claims[use.claim] for use in uses if use.claim in self._claims}
+            uses = {use for pod in json.loads(response.checked())["items"] for use in _claims_of(pod)}
             self._volumes = {use: self._volumes[use] for use in uses if use in self._volumes}
-            for use in set(uses) - set(self._volumes):
+            for use in uses - set(self._volumes):
                 with suppress(ApiError, LookupError):  # the claim is missing or not bound yet
                     self._volumes[use] = self._look_up(connection, use)
         volumes = {use.claim: volume for use, volume in self._volumes.items() if volume}
         now = clock_offset + time.monotonic()
-        rebuilds = {use.claim: self._command_to_rebuild(use.claim, pod) for use, pod in uses.items()}
-        checked = ((claim, self._problem(claim, volumes[claim], now, rebuilds[claim])) for claim in sorted(volumes))
+        checked = ((claim, self._problem(claim, volumes[claim], now)) for claim in sorted(volumes))
         lost = {claim: line for claim, line in checked if line}
         self.awaited = {volumes[claim].path for claim in lost}
         self.used = volumes
@@ -108,17 +104,12 @@ class Watcher:
         if "".join(lines) != (self._system.text(paths.LOST_VOLUMES) or ""):
             write_atomic(self._system.path(paths.LOST_VOLUMES), "".join(lines), mode=0o644)
             self._on_change()
-        return not lines and set(uses) == set(self._volumes)
-
-    def _command_to_rebuild(self, claim: str, pod: Json) -> str:
-        is_operated = workloads.custom_owner(self._claims.get(claim, {}))
-        return workloads.command_to_rebuild(pod, self._claims.values()) if is_operated else ""
+        return not lines and uses == set(self._volumes)
 
     def _look_up(self, connection: Connection, use: _Use) -> LocalVolume | None:
         """Return a claim's volume if it is on this node. Raise ApiError or LookupError unless the claim is bound."""
         namespace, _, name = use.claim.partition("/")
         claim = _get_bound(connection, f"namespaces/{namespace}/persistentvolumeclaims/{name}")
-        self._claims[use.claim] = claim
         volume = LocalVolume.of(_get_bound(connection, f"persistentvolumes/{claim['spec']['volumeName']}"))
         # A tenant can send a pod to any node. There, the path of its volume may belong to somebody else.
         if volume is None or volume.node != self._node:
@@ -133,7 +124,7 @@ class Watcher:
             log.warning("cannot record the volume %s: %s", volume.path, error)
         return volume
 
-    def _problem(self, claim: str, volume: LocalVolume, now: float, rebuild: str = "") -> str:
+    def _problem(self, claim: str, volume: LocalVolume, now: float) -> str:
         """Review a volume, and return a line if pods cannot have it."""
         try:
             directory = Directory(self._system, volume.path)
@@ -155,10 +146,7 @@ class Watcher:
                     f" To give up: kubectl nodebake restore {claim} --cancel\n"
                 )
             if directory.is_lost(volume.bound_at):
-                return (
-                    f"the data of the claim {claim} is gone. For all such claims, run `kubectl nodebake restore machine"
-                    f" {self._node}`. {workloads.lost_data_remedy(claim, rebuild)}\n"
-                )
+                return f"the data of the claim {claim} is gone. Run: kubectl nodebake restore machine {self._node}\n"
         except OSError as error:  # the volumes on other disks must still be released
             log.warning("cannot check the volume %s: %s", volume.path, error)
         return ""
