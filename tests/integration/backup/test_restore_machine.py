@@ -1,11 +1,9 @@
 """`nodebake restore machine` with restic, the nodes' programs, the API server, the controllers and the scheduler."""
 
 import io
-import json
 import os
 import shutil
 import socket
-import subprocess
 import sys
 import threading
 import uuid
@@ -17,15 +15,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.backup import copy_to_node, downtime, machine_restores, node_launcher
+from nodebake.agent.backup import copy_to_node, downtime, machine_restores, node_launcher, restore
 from nodebake.agent.backup_store import catalog, repository
-from nodebake.agent.cli import parser, restore_claim, restore_machine
+from nodebake.agent.cli import parser, restore_claim, restore_machine, restore_namespace
 from nodebake.agent.cli import restore as command
 from nodebake.agent.etcd import backup_target
 from nodebake.agent.host.files import write_atomic
-from nodebake.agent.host.system import System
 from nodebake.agent.kube import masters
-from nodebake.agent.kube.client import MERGE
+from nodebake.agent.kube.client import MERGE, Api
 from nodebake.agent.kube.resources import NODES, VOLUMES
 from nodebake.agent.restore import after_restore
 from nodebake.agent.restore.machine import main, service, work
@@ -33,54 +30,42 @@ from nodebake.agent.status.cluster import applications
 from nodebake.agent.volume_service import set_aside_expiry
 from nodebake.agent.volumes import set_aside
 from nodebake.agent.volumes.directory import Directory
-from nodebake.builder.model.cluster import BackupTarget
-from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError, UsageError
-from tests.support import samples
-from tests.support.backup import backup_programs, volume_nodes
+from nodebake.protocol.types import Json
+from tests.support.backup import backup_plane, volume_nodes
 from tests.support.backup.machine_site import SELECTED_NODE, Site, pod_spec
-from tests.support.kubernetes.plane import begun, eventually, is_ready
-from tests.support.machines.layout import on_loopback
+from tests.support.kubernetes.plane import eventually
 
 pytestmark = [pytest.mark.built, pytest.mark.long, pytest.mark.needs("root")]
 
 COMMAND = "kubectl nodebake restore machine a"
+ZONES = {"matchExpressions": [{"key": "zone", "operator": "NotIn", "values": ["b"]}]}
+AVOIDS_B = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [ZONES]}}}
 Capture = pytest.CaptureFixture[str]
 
 
 @pytest.fixture(scope="module")
 def running(binaries: Path, module_path: Path) -> Iterator[Site]:
-    system = System(module_path / "m")
-    subprocess.run(["mount", "--mkdir", "-t", "tmpfs", "--make-private", "machine", system.root], check=True)
-    try:
-        write_atomic(system.path(paths.NODE_JSON), json.dumps({"cluster": "site", "node": "control-1"}))
-        for key in (paths.ETCD_BACKUP_KEY, paths.OBJECTS_KEY):
-            write_atomic(system.path(key), subprocess.check_output(["age-keygen"]).split()[-1] + b"\n")
-        programs = backup_programs.unpack(module_path)
-        backup_programs.configure(system, BackupTarget(str(system.root)), programs)
+    with (
+        backup_plane.started(module_path, binaries) as (stand, system, programs),
+        backup_target.attached(system) as target,
+    ):
+        repository.keys(system)[-1].of_cluster(target).run("init")
+        with stand.daemon(stand.artifact(1)):
+            stand.applied(1)
+        site = Site(stand, system, programs)
+        stop = threading.Event()
+        thread = threading.Thread(target=site.run_kubelets, args=[stop])
+        # No kubelet renews a lease, so the tests set the condition Ready themselves.
+        controllers = ["--controllers=*,-daemonset", "--node-monitor-grace-period=1h", "--node-monitor-period=1s"]
         with (
-            backup_target.attached(system) as target,
-            begun(module_path, binaries, on_loopback(samples.single())) as (stand, server),
+            stand.machine.running("kube-controller-manager.service", *controllers, "--leader-elect=false"),
+            stand.machine.running("kube-scheduler.service", "--leader-elect=false"),
         ):
-            repository.keys(system)[-1].of_cluster(target).run("init")
-            server.until_true(lambda: is_ready(stand.admin), "ready")
-            with stand.daemon(stand.artifact(1)):
-                stand.applied(1)
-            site = Site(stand, system, programs)
-            stop = threading.Event()
-            thread = threading.Thread(target=site.run_kubelets, args=[stop])
-            # No kubelet renews a lease, so the tests set the condition Ready themselves.
-            controllers = ["--controllers=*,-daemonset", "--node-monitor-grace-period=1h", "--node-monitor-period=1s"]
-            with (
-                stand.machine.running("kube-controller-manager.service", *controllers, "--leader-elect=false"),
-                stand.machine.running("kube-scheduler.service", "--leader-elect=false"),
-            ):
-                thread.start()
-                yield site
-                stop.set()
-                thread.join()
-    finally:
-        subprocess.run(["umount", "--lazy", system.root], check=True)
+            thread.start()
+            yield site
+            stop.set()
+            thread.join()
 
 
 @pytest.fixture
@@ -89,12 +74,12 @@ def site(running: Site, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     volume_nodes.install(monkeypatch, running.system.root, running.programs)
     monkeypatch.setattr(node_launcher, "prepare", running.launcher)
     monkeypatch.setattr(masters, "connect", lambda _, user: closing(running.connect(user)))
-    for module in (restore_machine, restore_claim):
+    for module in (restore_machine, restore_namespace, restore_claim):
         monkeypatch.setattr(module, "System", lambda: running.system)
-    for module in (restore_machine, command):
+    for module in (restore_machine, restore_namespace, command):
         monkeypatch.setattr(module, "local_content_service", lambda: None)
     monkeypatch.setattr(command, "exit_on_signals", lambda: None)
-    for module in (main, restore_claim):
+    for module in (main, main.application, restore_claim):
         monkeypatch.setattr(module, "after_restore", Mock())
     for name in ("backups", "identity", "uploads"):  # the backup of etcd
         monkeypatch.setattr(after_restore, name, Mock())
@@ -152,9 +137,7 @@ def test_a_dead_machines_applications_run_elsewhere_and_the_machine_returns_with
     site.claim("wal", "a", is_saved=False)
     site.save("db", "wal")
     uid = site.manifest("db")["spec"]["claimRef"]["uid"]
-    zones = {"matchExpressions": [{"key": "zone", "operator": "NotIn", "values": ["b"]}]}
-    affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [zones]}}}
-    site.start("db", "db", "wal", affinity=affinity)
+    site.start("db", "db", "wal", affinity=AVOIDS_B)
     site.wait_for_pod("db-0", "a", "newest")
     assert not advice(site)
     site.power_off("a")
@@ -338,7 +321,7 @@ def test_a_replica_is_left_alone_but_an_only_instance_gets_its_copy(site: Site, 
     plan = capsys.readouterr().out
     assert "the pod pair-2 of the Cluster pair has newer data" in plan and "delete pvc/pair-1 pod/pair-1" in plan
     assert "the pod set-1 of the StatefulSet set has newer data" in plan
-    assert "solo-1 will be BEHIND" in plan and f"restore namespace {site.namespace} --copy " in plan
+    assert "solo-1 will be BEHIND" in plan and "The whole namespace cannot go back" in plan
     with pytest.raises(AgentError, match=r"not complete without \w+/data-set-0, \w+/pair-1\."):
         run("machine", "a", answers="y a")
     assert site.volume("pair-1").node == site.volume("data-set-0").node == "a"
@@ -350,6 +333,33 @@ def test_a_replica_is_left_alone_but_an_only_instance_gets_its_copy(site: Site, 
     site.wait_for_pod("set-0", site.volume("data-set-0").node, "saved")
 
 
+def test_no_pod_reads_a_mix_if_the_whole_namespace_goes_back(site: Site, capsys: Capture) -> None:
+    for name, node in {"db": "a", "files": "b"}.items():
+        site.claim(name, node, is_saved=False)
+    site.save("db", "files")
+    site.start("db", "db", affinity=AVOIDS_B)
+    site.start("files", "files")
+    site.wait_for_pod("files-0", "b", "newest")
+    site.power_off("a")
+    with pytest.raises(AgentError, match="data from different times"):
+        run("machine", "a", "--yes", answers="n n a")
+    with pytest.raises(AgentError, match="not complete without"):
+        run("machine", "a", answers="y a n")
+    assert site.volume("db").node == "c" and not site.directory("db").exists()
+    capsys.readouterr()
+    with pytest.raises(AgentError, match=f"not complete without {site.namespace}/db"):
+        run("machine", "a")
+    run(*capsys.readouterr().out.partition("still needs: kubectl nodebake restore")[2].split(), "--yes")
+    site.wait_for_pod("db-0", "c", "saved")
+    site.wait_for_pod("files-0", "b", "saved")
+    run("machine", "a")
+
+    site.save("db", "files")
+    shutil.rmtree(site.directory("db"))
+    run("machine", "c", "--yes", answers="y")
+    assert [(site.directory(name) / "file").read_text() for name in ("db", "files")] == ["saved", "saved"]
+
+
 def test_a_machine_with_an_empty_disk_gets_all_its_claims_in_place(site: Site, capsys: Capture) -> None:
     for name in ("one", "two"):
         site.claim(name, "a", is_saved=False)
@@ -357,6 +367,16 @@ def test_a_machine_with_an_empty_disk_gets_all_its_claims_in_place(site: Site, c
     shutil.rmtree(site.disk("a").path("/srv/claims"))
     for name in ("one", "two"):
         site.start(name, name)
+
+    def replace_only_one(api: Api, claim: Json, source: restore.Source) -> list[str]:
+        if claim["metadata"]["name"] == "two":
+            raise KeyboardInterrupt
+        return replace(api, claim, source)
+
+    replace = restore.replace
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(restore, "replace", replace_only_one)
+        run("machine", "a", "--yes")
     with killed_in(downtime, "end"):
         run("machine", "a", "--yes")
     assert "which has lost data" in capsys.readouterr().out and COMMAND in advice(site)
@@ -405,6 +425,7 @@ def test_a_living_machines_volume_moves_with_every_write(site: Site, capsys: Cap
     assert "which is alive" in output and "db: moves to b" in output and "left out: ./pipe" in output
     assert (site.directory("db") / "hard").stat().st_uid == 999
     assert kept(site, "a") == ["saved"] and not source.exists()
+    assert site.api.call("GET", f"{NODES}/a")["spec"]["unschedulable"]
     assert not advice(site) and not downtime.unfinished(site.api) and not machine_restores.read(site.api)
 
 
@@ -423,17 +444,36 @@ def test_a_move_that_fails_or_is_cancelled_loses_no_write(site: Site, caplog: py
     assert "the files on b differ" in caplog.text
     assert_all_writes_on(site, "a")
 
+    with killed_in(copy_to_node, "deliver"):
+        run("machine", "a", answers="move")
+    run("machine", "a", "--without", f"{site.namespace}/db")
+    assert_all_writes_on(site, "a")
+
     with killed_in(work.Work, "switch_volumes"):
         run("machine", "a", answers="move")
     run(f"{site.namespace}/db", "--cancel", "--yes")
     assert_all_writes_on(site, "a")
 
     with pytest.MonkeyPatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(downtime, "end", Mock(side_effect=[None, KeyboardInterrupt]))
+        patch.setattr(downtime, "end", Mock(side_effect=[None, None, KeyboardInterrupt]))
         run("machine", "a", answers="move")
     run("machine", "a")
     assert_all_writes_on(site, "b")
     assert not advice(site)
+
+
+def test_a_move_is_not_complete_if_the_machine_has_got_another_claim(site: Site) -> None:
+    def deliver_beside_the_provisioner(*arguments: object) -> object:
+        site.claim("late", "a", is_saved=False)
+        return deliver(*arguments)
+
+    site.claim("db", "a", is_saved=False)
+    deliver = copy_to_node.deliver
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(AgentError, match=r"not complete without \w+/late"):
+        patch.setattr(copy_to_node, "deliver", deliver_beside_the_provisioner)
+        run("machine", "a", answers="move")
+    run("machine", "a", answers="move")
+    assert site.volume("late").node != "a"
 
 
 def test_the_earlier_of_two_runs_ends_before_it_replaces_a_volume(site: Site) -> None:

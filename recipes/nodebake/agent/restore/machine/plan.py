@@ -14,7 +14,7 @@ from nodebake.protocol.backups import claims
 from nodebake.protocol.errors import AgentError, UsageError
 from nodebake.protocol.types import Json
 
-from ...backup import choice, downtime, hold_owner, machine_restores, namespace_restores, node_client, restore
+from ...backup import choice, downtime, hold_owner, machine_restores, node_client, restore
 from ...backup.hold_owner import Hold, Owner
 from ...backup.machine_restores import Progress
 from ...backup.restore import VolumeState
@@ -32,6 +32,7 @@ from ...status.terminal import format_duration
 from ...volumes import set_aside, set_aside_list
 from ...volumes.calls import Measure
 from ...volumes.directory import LocalVolume
+from ..application import moments
 from . import service
 from .placement import Placement
 from .users import Users, claims_of
@@ -77,6 +78,7 @@ class Step:
         size: The bytes of the data.
         node: The node that gets the data.
         obstacle: Why the claim stays as it is, with the ways to go on, or "".
+        awaits: The restore of the whole namespace, if that brings the data. The claim's pods wait for it.
     """
 
     claim: Claim
@@ -86,6 +88,7 @@ class Step:
     size: int = 0
     node: str = ""
     obstacle: str = ""
+    awaits: Hold | None = None
 
 
 @dataclass
@@ -97,7 +100,7 @@ class Plan:
         steps: The claims that the case concerns.
         groups: The steps without an obstacle. The claims of a group share pods.
         notes: Further lines for the operator.
-        mixed: Namespace -> the way to one instant, for those that get data from different times.
+        mixed: Namespace -> the moment that has all its claims, or None, for those that get data from different times.
         takes_out: The machine is dead, and still counts as in service.
         brings_back: The machine is out of service, and has restarted.
     """
@@ -106,7 +109,7 @@ class Plan:
     steps: list[Step]
     groups: list[list[Step]] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
-    mixed: dict[str, str] = field(default_factory=dict)
+    mixed: dict[str, int | None] = field(default_factory=dict)
     takes_out: bool = False
     brings_back: bool = False
 
@@ -114,6 +117,11 @@ class Plan:
     def remaining(self) -> list[str]:
         """The claims that stay although the operator has not left them out."""
         return [step.claim.name for step in self.steps if step.obstacle not in ("", _LEFT_OUT)]
+
+    @property
+    def cordons(self) -> bool:
+        """True if all volumes leave a living machine."""
+        return self.case == Case.LIVING and not any(step.obstacle for step in self.steps)
 
     def lines(self) -> Iterator[str]:
         """Yield the text for the operator."""
@@ -125,6 +133,8 @@ class Plan:
             first, *more = (f"STAYS AS IT IS: {step.obstacle}" if step.obstacle else self._describe(step)).split("\n")
             yield f"claim {step.claim.name}: {first}"
             yield from more
+        if self.cordons and self.steps:
+            yield "afterwards the machine is cordoned, so that it gets no new claims"
         yield from self.notes
 
     def _describe(self, step: Step) -> str:
@@ -247,7 +257,8 @@ class Planner:
         objects = [f"pvc/{name.partition('/')[2]}" for name in sorted(users.group(claim.name, lost))]
         objects += [f"pod/{pod['metadata']['name']}" for pod in claim.pods]
         rebuild = f"kubectl -n {claim.namespace} delete {' '.join(objects)}"
-        subject = choice.LostClaim(claim, step.state, users.other_member(claim, lost), rebuild)
+        member = users.other_member(claim, [*lost, *self._progress.held])  # a held claim has only its copy
+        subject = choice.LostClaim(claim, step.state, member, rebuild)
         if isinstance(self._catalog, AgentError):
             raise self._catalog
         options = self._options
@@ -297,14 +308,23 @@ class Planner:
         steps = [step for step in plan.steps if step.claim.namespace == namespace]
         copies = [step.copy for step in steps if step.copy and not step.obstacle]
         covered = [claim for claim in self._claims.values() if claim.coverage.method != claims.Method.OPTED_OUT]
-        newer = {claim.name for claim in covered if claim.namespace == namespace} - {step.claim.name for step in steps}
-        instants = self._catalog.instants if isinstance(self._catalog, Catalog) else {}
-        instant = Instant.SEVERAL if newer else choice.instant_of(copies, instants)
+        names = {claim.name for claim in covered if claim.namespace == namespace}
+        newer = names - {*self._progress.held, *(step.claim.name for step in steps)}
+        found = self._catalog if isinstance(self._catalog, Catalog) else Catalog()
+        instant = Instant.SEVERAL if newer else choice.instant_of(copies, found.instants)
         if newer:
             behind = abbreviate([copy.name for copy in copies])
             plan.notes.append(f"warning: {behind} will be BEHIND {abbreviate(sorted(newer))}")
         elif instant in choice.TIME_WARNINGS:
             plan.notes.append(f"warning: in the namespace {namespace}, {choice.TIME_WARNINGS[instant]}")
-        if instant == Instant.SEVERAL:
-            plan.mixed[namespace] = f"{namespace_restores.command(namespace)} --copy {min(copy.run for copy in copies)}"
-            plan.notes.append(f"  To take the whole namespace back to that backup, run next: {plan.mixed[namespace]}")
+        if instant != Instant.SEVERAL:
+            return
+        run = min(copy.run for copy in copies)
+        lacking = names - {copy.name for copy in found.copies if copy.run == run}
+        lacking |= {step.claim.name for step in steps if step.obstacle}
+        if lacking or run not in found.instants or moments.is_reserved(namespace):
+            plan.mixed[namespace] = None
+            plan.notes.append("  The whole namespace cannot go back, because that backup cannot restore all its claims")
+        else:
+            plan.mixed[namespace] = run
+            plan.notes.append(f"  Instead, you can take the whole namespace back to that backup, the moment {run}")

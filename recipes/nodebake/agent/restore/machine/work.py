@@ -68,8 +68,11 @@ class Work:
             self._progress.boot_id = None
             self._store()
         if plan.case == Case.EMPTY:
-            self._restore_in_place([step for group in plan.groups for step in group])
+            self._restore_in_place([step for group in plan.groups for step in group if not step.awaits])
             return
+        if plan.case == Case.LIVING:  # an interrupted run may have stopped the pods of claims that now stay
+            staying = [step.claim for step in plan.steps if step.obstacle]
+            downtime.end(self._api, [claim.name for claim in staying if hold_owner.read(claim.volume) == self._hold])
         for group in plan.groups:
             places = [place for step in group for place in (step.volume, replace(step.volume, node=step.node))]
             self._progress.places = list(dict.fromkeys([*self._progress.places, *places]))
@@ -94,6 +97,8 @@ class Work:
                     path = "/api/v1/namespaces/{namespace}/pods/{name}".format(**pod["metadata"])
                     options = {"gracePeriodSeconds": 0, "preconditions": {"uid": pod["metadata"]["uid"]}}
                     try_call(self._api, "DELETE", path, options, tolerated=_GONE)
+        holds = downtime.unfinished(self._api)
+        names = [name for name in names if holds.get(name, self._hold) == self._hold]  # the others have no data yet
         downtime.end(self._api, names)
         self._progress.volumes = []
         self._store()
@@ -139,6 +144,8 @@ class Work:
             target = replace(step.volume, node=step.node)
             self._present_volume(step)
             self._vacate(target)
+            if step.awaits:
+                continue  # the pods wait while the directory is missing
             if case == Case.LIVING:
                 result = self._move(step, target)
             elif step.copy:
@@ -151,6 +158,9 @@ class Work:
                 )
         if case == Case.DEAD:
             service.require_dead(self._api, self._machine)  # if it has returned, its data is better than the copy
+            for step in group:
+                if step.awaits or hold_owner.read(step.claim.volume):
+                    hold_owner.write(self._api, step.claim.volume, step.awaits or self._hold)
         for step in group:
             step.claim = replace(step.claim, volume=self._present_volume(step))
             if case == Case.LIVING and hold_owner.read(step.claim.volume) != self._hold:
@@ -221,7 +231,7 @@ def _manifest_for(step: Step) -> Json:
     annotations = dict(claims.annotations_of(old))
     if _SELECTED_NODE in annotations:
         annotations[_SELECTED_NODE] = step.node
-    if step.copy:
+    if step.copy and not step.awaits:
         annotations |= series.annotation(step.claim.manifest, step.copy.continues or step.copy.uid)
     metadata = {"name": step.volume.name, "labels": old["metadata"].get("labels", {}), "annotations": annotations}
     rule = {"key": "kubernetes.io/hostname", "operator": "In", "values": [step.node]}
