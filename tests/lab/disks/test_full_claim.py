@@ -12,14 +12,12 @@ from tests.lab.install.server_steps import CLUSTER, CONTROL_PLANE, WORKER, insta
 
 pytestmark = pytest.mark.vm
 
-DATA_DISK = "{device: /dev/disk/by-id/virtio-data, filesystem: xfs, mountPoint: /srv/data}"
+DATA_DISK = "{disks: [{device: /dev/disk/by-id/virtio-data, filesystem: xfs, mountPoint: /srv/data}]}"
 
 
 def test_a_claim_fills_up_while_its_neighbour_writes(bake: Baker) -> None:
     file = bake.write(CLUSTER, "addons: {localStorage: /srv/volumes}")
-    file.write_text(
-        file.read_text().replace("role: worker\n", f"role: worker\n    operatingSystem: {{disks: [{DATA_DISK}]}}\n")
-    )
+    file.write_text(file.read_text().replace("role: worker,", f"role: worker, operatingSystem: {DATA_DISK},"))
     bake.run(CLUSTER)
     with switched_on(bake, CLUSTER, Server, {CONTROL_PLANE: Container}) as lab:
         worker = server(lab, WORKER)
