@@ -23,6 +23,7 @@ from tests.lab.applications.releases import CHARTS
 from tests.lab.harness import workload
 from tests.lab.harness.outside import Host
 from tests.lab.harness.scenario import report
+from tests.support.applications import controllers
 from tests.support.builder.cluster_files import edit
 from tests.support.builder.doit_runs import BuildHost, add_cluster
 from tests.support.sites.git import commit, git
@@ -352,3 +353,39 @@ def test_a_built_site_rehearses_offline_and_stays_unchanged(site: BuildHost) -> 
     assert re.search(
         r"0 failed, 3 of \d+ not tested: Images of Deployment default/prometheus-operator.\n$", done.stdout
     )
+
+
+def test_a_rehearsal_proves_a_controller_and_reports_an_unready_resource(tmp_path: Path, binaries: Path) -> None:
+    """The controller is a script that starts one pod for the Widget. Nothing serves the Gadget."""
+    site = add_cluster(copy_project(tmp_path / "project"), "site", WITH_DATABASE.partition("images:")[0])
+    edit(site.file, "images: [busybox.tar, operator.tar]", "extraObjects: [operator.yaml]")
+    folder = site.file.parent
+    workload.archive(folder / "busybox.tar")
+    workload.archive(folder / "operator.tar", "lab.local/operator:1.0", {"bin/kubectl": binaries / "kubectl"})
+    owner = {"apiVersion": "a.example/v1", "kind": "Widget", "name": "a", "uid": "UID", "controller": True}
+    started = resource("v1", "Pod", "widget-a", spec=pod("busybox sleep 9999"))
+    started["metadata"]["ownerReferences"] = [owner]
+    ready = json.dumps({"status": {"conditions": [{"type": "Ready", "status": "True"}]}})
+    script = (
+        "until uid=$(kubectl get widget a -o 'jsonpath={.metadata.uid}'); do busybox sleep 1; done; "
+        f"echo '{json.dumps(started)}' | busybox sed s/UID/$uid/ | kubectl create --validate=false -f -; "
+        f"kubectl patch widget a --type=merge -p '{ready}'; exec busybox sleep 9999"
+    )
+    operator = deployment("operator", pod(script, image="lab.local/operator:1.0") | {"serviceAccountName": "operator"})
+    objects = [operator, resource("v1", "ServiceAccount", "operator")]
+    for kind in ("Widget", "Gadget"):
+        objects += [controllers.definition(kind), resource("a.example/v1", kind, "a")]
+    for target, verb in (("pods", "create"), ("widgets.a.example", "get"), ("widgets.a.example", "patch")):
+        objects += json.loads(json.dumps(controllers.rights(target, verb)).replace("shop", "default"))
+    write(folder / "operator.yaml", *objects)
+    warning = "unknown-images:Deployment/default/operator@1.0"
+    assert warning in site.doit("validate", "--fetch")
+    command = site.project.command("rehearse", "timeout=90", f"cluster={site.file}")
+    done = subprocess.run(command, cwd=site.project.root, capture_output=True, text=True)
+    print(done.stderr, done.stdout)
+    assert done.returncode == 1 and f'  - "{warning}"' in done.stdout
+    for row in ("ready +Images of Deployment default/operator", "ready +Widget", "failed +Gadget"):
+        assert re.search(row, done.stdout)
+    assert warning not in site.doit("validate")
+    edit(site.file, "images: [operator.tar]")
+    assert f"has started {workload.IMAGE}" in site.doit("_objects")

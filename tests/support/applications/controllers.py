@@ -42,3 +42,22 @@ def injector(target: str) -> list[Json]:
         resource("admissionregistration.k8s.io/v1", "MutatingWebhookConfiguration", "a", webhooks=[webhook]),
         {"apiVersion": "v1", "kind": "Service", "metadata": address, "spec": {"selector": {"app": "operator"}}},
     ]
+
+
+def definition(kind: str) -> Json:
+    """Return the definition of a kind in the group a.example, for which `kubectl get` shows the column Ready."""
+    plural = f"{kind.lower()}s"
+    version = {
+        "name": "v1",
+        "served": True,
+        "storage": True,
+        "schema": {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}},
+        "additionalPrinterColumns": [{"name": "Ready", "type": "string", "jsonPath": ".status.conditions[0].status"}],
+    }
+    spec = {
+        "group": "a.example",
+        "scope": "Namespaced",
+        "names": {"kind": kind, "plural": plural},
+        "versions": [version],
+    }
+    return resource("apiextensions.k8s.io/v1", "CustomResourceDefinition", f"{plural}.a.example", spec=spec)
