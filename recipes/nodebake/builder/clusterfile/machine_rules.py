@@ -1,5 +1,6 @@
 """Read and check the machines' settings of the cluster, and merge those of a node or pool into them."""
 
+import os
 import re
 import stat
 from collections.abc import Callable, Iterator
@@ -21,6 +22,7 @@ from nodebake.protocol.artifacts.installer_settings import DiskRule, is_persiste
 MAX_BYTES: Final = 1 << 20  # of all files of a machine. Each machine has its own copy in an update bundle.
 MAX_TOTAL_BYTES: Final = 64 << 20  # of all these copies. A control plane that catches up reads at most 256 MiB.
 _ONLY_ROOT: Final = (0o400, 0o600)
+_SECRET_NAME: Final = re.compile("credential|passw|secret|token", re.IGNORECASE)
 # A directory, the program that reads it, the names that the program reads there, and these names in words
 _READ_NAMES: Final = (
     (r"/etc/containerd/conf\.d", "containerd", r".*\.toml", "that ends in .toml"),
@@ -62,6 +64,7 @@ class MachineRules:
             readable file, or reports an error and returns None.
         find_secret_file: Called like find_file, but with NamedFile.setting first. It also looks in the secret store.
         check_links: Called like find_file. It reports an error if a supplier may have redirected the name.
+        is_earlier: True for an earlier state of the site, to which nobody can add `permissions`.
 
     Attributes:
         findings: The errors and warnings so far.
@@ -74,6 +77,7 @@ class MachineRules:
         find_file: Callable[..., Path | None],
         find_secret_file: Callable[..., Path | None],
         check_links: Callable[..., object],
+        is_earlier: bool,
     ) -> None:
         self.findings: list[Finding] = []
         self.secrets: dict[Path, str] = {}
@@ -81,6 +85,7 @@ class MachineRules:
         self._spec = spec
         self._find_file = find_file
         self._check_links = check_links
+        self._is_earlier = is_earlier
         self._total_bytes = 0
         # The real-time kernel hides the firmware's variables by default. The installer, mirrors and updates need them.
         required = MachineSettings(kernel_args=("efi=runtime",) if spec.kernel == "realtime" else ())
@@ -226,14 +231,14 @@ class MachineRules:
     def _check_secrecy(self, entry: FileEntry, source: Path, data: bytes, loc: Loc) -> None:
         """Ask for the permissions of a file that seems to be secret. Git does not keep the mode of its source."""
         source_mode = stat.S_IMODE(source.stat().st_mode)
-        is_private = not source_mode & stat.S_IROTH
+        is_private = _is_private(source_mode, f"{source.name} {entry.path}")
         is_searched = b"\0" not in data and entry.path != "/etc/nsswitch.conf"  # which has a line "passwd: files"
         finding = next(literal_secrets.in_file(data.decode(errors="replace") if is_searched else ""), None)
         if finding:
             self.secrets[source] = f"{finding.description} (line {finding.line})"
         elif entry.permissions in _ONLY_ROOT or (is_private and not (entry.permissions or 0) & stat.S_IROTH):
             self.secrets[source] = f"the machines' private file {entry.path}"
-        if entry.permissions is None and (finding or is_private):
+        if entry.permissions is None and (finding or is_private) and not self._is_earlier:
             reason = f"contains {self.secrets[source]}" if finding else f"has the mode {source_mode:04o}"
             public = machine_content.mode_of(data)
             problem = f"cannot choose the permissions of {entry.path}: {entry.source} {reason}, so it may be secret"
@@ -262,3 +267,11 @@ class MachineRules:
             self.findings.append(Finding(problem, "Remove the key. Give keys to pods as Secrets.", loc))
             return False
         return True
+
+
+def _is_private(mode: int, names: str) -> bool:
+    """Return whether somebody seems to keep a file from other users. A strict umask does that to every file."""
+    umask = os.umask(0o077)
+    os.umask(umask)
+    is_stricter = bool(~umask & ~mode & (stat.S_IRGRP | stat.S_IROTH))
+    return not mode & stat.S_IROTH and (is_stricter or bool(_SECRET_NAME.search(names)))

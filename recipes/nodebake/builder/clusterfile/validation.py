@@ -107,7 +107,7 @@ def load(
         now: The current time with a time zone, which installBy is compared with.
         stored: Provides the secret files that this host lacks.
         fallback: The directory for the relative paths that lead to nothing from the cluster file's directory.
-        is_earlier: True for an earlier state of the site. It cannot be edited, so it may acknowledge unknown warnings.
+        is_earlier: True for an earlier state of the site. It cannot be edited, so some newer rules do not apply.
         skips_secrets: Whether to leave out extraObjects and the other files that may be secret. A lab has no key.
 
     Raises:
@@ -115,7 +115,7 @@ def load(
         BakeErrors: With every violation of the schema or, if there is none, with every other error. Each error has its
             line and column.
     """
-    rules = _Rules(*schema.read(path), now, fallback, stored, skips_secrets)
+    rules = _Rules(*schema.read(path), now, fallback, stored, is_earlier, skips_secrets)
     if not is_earlier:
         rules.check_warning_names()
     cluster = rules.cluster()
@@ -134,6 +134,7 @@ class _Rules:
         now: datetime,
         fallback: Path | None,
         stored: StoredFiles | None,
+        is_earlier: bool,
         skips_secrets: bool,
     ) -> None:
         self.fallback = fallback
@@ -147,7 +148,9 @@ class _Rules:
         self.denied = frozenset(spec.access.denied)
         self.errors: dict[Hashable, BakeError] = {}
         self.warnings: list[BakeWarning] = []
-        self.machine_rules = MachineRules(spec.operating_system, self._file, self._secret_file, self._check_links)
+        self.machine_rules = MachineRules(
+            spec.operating_system, self._file, self._secret_file, self._check_links, is_earlier
+        )
 
     def error(self, problem: str, remedy: str, *loc: str | int, key: bool = False) -> None:
         """Report an error. The same remedy is given once at each place: thousands of machines may share a mistake."""

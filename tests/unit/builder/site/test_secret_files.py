@@ -1,18 +1,21 @@
 """No secret gets into the operator's repository, or into the log of a pipeline."""
 
+import os
 import subprocess
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
 import pyrage
 import pytest
 
+from nodebake.builder.clusterfile import validation
 from nodebake.builder.commands import main
 from nodebake.builder.credentials.encryption import Key
 from nodebake.builder.site import secret_files
 from nodebake.builder.util.errors import BakeError
 from tests.support.applications.charts import package
-from tests.support.builder.build_host import FILE, Host
+from tests.support.builder.build_host import FILE, NOW, Host
 from tests.support.sites import many_sites
 
 REGISTRY = "registries: [{host: registry.example.internal, username: a, passwordFile: password, machinesPull: all}]\n"
@@ -243,3 +246,29 @@ def test_git_may_have_only_a_machines_public_files(
     host: Host, text: str, mode: int, permissions: str, stops: bool
 ) -> None:
     assert len(secret_files.warnings(host.create_build(machine_file(host, text, mode, permissions)))) == stops
+
+
+@pytest.mark.parametrize(
+    ("umask", "name", "mode", "stops"),
+    [
+        (0o027, "issue", 0o640, False),
+        (0o027, "issue", 0o600, True),
+        (0o077, "issue", 0o600, False),
+        (0o077, "cifs.password", 0o600, True),
+    ],
+)
+def test_the_mode_that_every_new_file_gets_marks_no_secret(
+    host: Host, umask: int, name: str, mode: int, stops: bool
+) -> None:
+    host.file(name, "word\n").chmod(mode)
+    file = host.file("ha.yaml", f"{FILE}operatingSystem: {{files: [{{path: /etc/a, source: {name}}}]}}\n")
+    previous = os.umask(umask)
+    try:
+        with pytest.raises(BakeError, match="cannot choose the permissions") if stops else nullcontext():
+            assert secret_files.warnings(host.create_build(file)) == []
+    finally:
+        os.umask(previous)
+
+
+def test_an_earlier_state_needs_no_permissions_because_nobody_can_edit_it(host: Host) -> None:
+    assert validation.load(machine_file(host, "password=hunter2\n", 0o644), now=NOW, is_earlier=True)
