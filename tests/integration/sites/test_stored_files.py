@@ -161,6 +161,13 @@ def test_a_directory_moves_with_its_files(site: Site) -> None:
     assert passwords(site.clone().build()) == ["hunter-1"]
 
 
+def test_the_copy_of_a_renamed_manifest_does_not_replace_its_new_content(site: Site) -> None:
+    site.shell(f"rm {LOGIN}")
+    site.write("apps/database.secret.yaml", secret("hunter-2"))
+    assert "database.secret.yaml" in site.error() and "hunter" not in site.error()
+    assert passwords(site.accept()) == passwords(site.clone().build()) == ["hunter-2"]
+
+
 def test_a_setting_that_is_removed_takes_its_file_out_of_the_store(site: Site) -> None:
     clone = site.clone()
     clone.edit(REGISTRY, "")
@@ -252,6 +259,14 @@ def test_reveal_restores_a_file_for_editing(site: Site, monkeypatch: pytest.Monk
     clone.build()
     target = clone.clone("third").open().cluster.backup_target
     assert target and credentials(target) == ("a", "new")
+
+
+def test_reveal_writes_no_secret_that_the_next_commit_would_publish(site: Site) -> None:
+    clone = site.clone()
+    clone.write(".gitignore", "/build/\n")  # as if the first host had its rules in .git/info/exclude
+    with pytest.raises(BakeError, match="git would not ignore it"):
+        reveal.reveal(clone.open(), str(clone.root / LOGIN))
+    assert not (clone.root / LOGIN).exists()
 
 
 def test_without_the_key_the_error_names_its_path(site: Site) -> None:

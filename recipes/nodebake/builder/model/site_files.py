@@ -75,9 +75,6 @@ class StoredPath(Path):
     def open(self, *_: Any, **__: Any) -> Any:
         return io.BytesIO(self.stored.data)
 
-    def read_bytes(self) -> bytes:
-        return self.stored.data
-
     def stat(self, *, follow_symlinks: bool = True) -> os.stat_result:
         fields = (stat.S_IFREG | 0o444, 0, 0, 1, 0, 0, len(self.stored.data), 0, 0, 0)
         return os.stat_result(fields, {"st_mtime_ns": self.stored.version})

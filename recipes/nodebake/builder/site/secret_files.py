@@ -46,7 +46,7 @@ def warnings(build: Build, *, may_download: bool = False) -> list[BakeWarning]:
         if path.resolve() in tracked:
             problem = f"git tracks {path}, which contains {content}. If it was committed, replace the secret"
             remedy = "Remove the file from the repository with `git rm --cached`, add it to .gitignore"
-        elif path.is_file() and _would_be_committed(path.resolve(), build):
+        elif path.is_file() and would_be_committed(path.resolve(), build):
             problem = f"git does not ignore {path}, which contains {content}, so the next commit would publish it"
             remedy = "Add the file to .gitignore"
         else:
@@ -63,7 +63,7 @@ def _ignored_in_charts(build: Build, files: dict[Path, str]) -> list[BakeWarning
     folders = {chart.file for chart in build.cluster.helm_charts}
     found = []
     for path, content in files.items():
-        is_chart_in_git = any(_would_be_committed(top / "Chart.yaml", build) for top in path.parents if top in folders)
+        is_chart_in_git = any(would_be_committed(top / "Chart.yaml", build) for top in path.parents if top in folders)
         if is_chart_in_git and _check_ignore(path.resolve(), build) == _IGNORED:
             text = (
                 f"git ignores {path}, which contains {content}, so a clone would build the chart without it. "
@@ -85,7 +85,7 @@ def missing_in_clones(build: Build, stored: frozenset[str]) -> list[NamedFile]:
     if not files:
         return []
     tracked = _tracked_files(cluster.file.resolve().parent) if shutil.which("git") else set()
-    is_in_git = _would_be_committed(cluster.file.resolve(), build)
+    is_in_git = would_be_committed(cluster.file.resolve(), build)
     secrets = {*_secret_files(build), *written_secrets.in_manifests(build)}
     # The search can miss a secret with an unusual key.
     values = {path for chart in cluster.helm_charts for path in chart.values_files}
@@ -145,7 +145,7 @@ def _ignored_store(build: Build) -> list[BakeWarning]:
     """
     if not ignores_store(build) or samples.is_unmodified(build.cluster.file):
         return []
-    if not any(_would_be_committed(path.resolve(), build) for path in (build.cluster.file, build.ownership.id_path)):
+    if not any(would_be_committed(path.resolve(), build) for path in (build.cluster.file, build.ownership.id_path)):
         return []
     text = (
         f"git ignores {build.store_dir}, so the repository lacks the cluster's keys. Remove the rule that "
@@ -188,7 +188,8 @@ def _tracked_files(folder: Path) -> set[Path]:
     return {top / os.fsdecode(name) for name in _git(top, "ls-files", "-z").stdout.split(b"\0") if name}
 
 
-def _would_be_committed(file: Path, build: Build) -> bool:
+def would_be_committed(file: Path, build: Build) -> bool:
+    """Return whether `git add` would take a file, which need not exist. The path must have its links resolved."""
     return _check_ignore(file, build) == _NOT_IGNORED
 
 

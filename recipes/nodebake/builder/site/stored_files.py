@@ -74,7 +74,7 @@ class Source:
 
 def check(build: Build) -> None:
     """Raise BakeErrors if the build would replace a stored file with an older one, or would lose one."""
-    if errors := [*_outdated(build), *_lost(build), *_never_stored(build)]:
+    if errors := [*_outdated(build), *_lost(build), *_renamed(build), *_never_stored(build)]:
         raise BakeErrors(errors)
 
 
@@ -118,6 +118,8 @@ def restore(build: Build, file: NamedFile) -> None:
     """Write the store's copy of a missing file to its place, so that the operator can edit it."""
     if not isinstance(file.path, StoredPath):
         raise BakeError("cannot restore this file: it exists", where=file.path, remedy="move it away first")
+    if secret_files.would_be_committed(file.path.resolve(), build):
+        raise BakeError("cannot restore this file: git would not ignore it", where=file.path, remedy="edit .gitignore")
     atomic.write(Path(file.path), file.path.read_bytes(), mode=0o600)
     _seen(build).remember(_SEEN, file.name, file.path.stored.version)
     print(f"Wrote {file.path}. If you change it, the next build replaces the secret store's copy.")
@@ -158,6 +160,25 @@ def _lost(build: Build) -> Iterator[BakeError]:
                 where=build.cluster.file,
                 remedy=f"to keep its objects, undo that change, run `doit reveal {shlex.quote(_local(build, name))}`, "
                 f"and repeat the change. To remove them, build with `{_argument(name, *build.host.accepted)}`",
+            )
+
+
+def _renamed(build: Build) -> Iterator[BakeError]:
+    """Yield an error for each missing manifest whose stored copy contradicts a secret manifest of this host."""
+    uses = {use.path: use for uses in _kept(build).values() for use in uses}
+    files = [file for file in build.cluster.extra_objects if file.path in uses]
+    copies = [file for file in files if isinstance(file.path, StoredPath) and uses[file.path].is_in_directory]
+    own = operator_objects.read(file for file in files if copies and not isinstance(file.path, StoredPath))[0]
+    by_title = {kinds.title(manifest.content): manifest for manifest in own}
+    for manifest, file in operator_objects.read_with_files(copies if own else ())[0]:
+        title = kinds.title(manifest.content)
+        if (other := by_title.get(title)) and other.content != manifest.content:
+            name = uses[file.path].name
+            yield BakeError(
+                f"cannot use the secret store's copy of {name}: it has another version of the {title}",
+                where=other.where,
+                remedy=f"if this file replaces {name}, build with `{_argument(name, *build.host.accepted)}`. "
+                f"Otherwise run `doit reveal {shlex.quote(_local(build, name))}`",
             )
 
 
