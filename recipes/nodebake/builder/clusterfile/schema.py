@@ -787,7 +787,8 @@ def read(file: Path) -> tuple[ClusterFile, Document]:
         BakeErrors: With the violations of the schema.
     """
     own_keys = [str(field.alias) for field in ClusterFile.model_fields.values()]
-    foreign_files.refuse(file, text_files.read(file, "the file", limit=locations.MAX_BYTES), own_keys)
+    if file.is_file():  # a pipe can be read only once
+        foreign_files.refuse(file, text_files.read(file, "the file", limit=locations.MAX_BYTES), own_keys)
     document = locations.parse(file)
     version = document.root.value.get("apiVersion")
     if isinstance(version, str) and re.fullmatch(r"nodebake/v([2-9]|1[0-9])\w{0,20}", version):

@@ -1,14 +1,17 @@
 """A refusal names the real way out, and the file is valid after following it."""
 
+import os
 import re
 from pathlib import Path
 
 import pytest
 import yaml
 
+from nodebake.builder.clusterfile import validation
 from nodebake.builder.commands import new
 from nodebake.builder.render import network
 from nodebake.builder.util.errors import BakeError, single_errors
+from tests.support.builder.build_host import FILE, NOW
 from tests.support.builder.cluster_files import cluster, errors, load, node
 
 LOCAL = "subnet: 192.168.10.0/24, interface: eno1"
@@ -92,3 +95,12 @@ def test_the_file_of_another_installer_gets_one_error(tmp_path: Path, text: str)
         load(tmp_path, text)
     [error] = single_errors(caught.value)
     assert "comparison.md#migrate-from-another-installer" in str(error)
+
+
+def test_the_search_for_another_installers_file_leaves_a_pipe_unread() -> None:
+    """As in `doit diff <(git show HEAD:cluster.yaml)`."""
+    reader, writer = os.pipe()
+    with os.fdopen(reader):
+        with os.fdopen(writer, "w") as stream:
+            stream.write(FILE)
+        assert validation.load(Path(f"/dev/fd/{reader}"), now=NOW).name == "ha"
