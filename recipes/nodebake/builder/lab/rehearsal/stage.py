@@ -104,6 +104,9 @@ class Stage:
         read_nodes = partial(self._get, "--raw=/api/v1/nodes", "--request-timeout=3s")
         background.wait_for_nodes(self._machines, read_nodes, self._supervise, logs, must_be_ready=False)
         if self._has_target:  # no backup disk is attached, and the applications would wait for one
+            # Before the record exists, the command finds nothing that waits.
+            read_record = partial(self._get, "configmap/nodebake-inventory", "--namespace=kube-system")
+            wait(read_record, background.MINUTES * 60, "the controller has started", interval=1)
             command = self.start(["nodebake", "backup", "start-over", "--keep-backups", "--yes"])
             if command.wait():
                 raise BakeError(f"cannot start the applications in the lab: {' '.join(command.last_lines())}")
