@@ -82,7 +82,8 @@ class Node:
 
 def write(file: Path, mebibytes: int) -> None:
     with file.open("r+b" if file.exists() else "wb") as opened:
-        opened.write(b"x" * mebibytes * MIB)
+        for _ in range(8 * mebibytes):  # XFS needs room for one write before it releases the blocks of a clone
+            opened.write(b"x" * (MIB // 8))
         os.fsync(opened.fileno())
 
 
@@ -96,8 +97,8 @@ def assert_full(file: Path, mebibytes: int) -> None:
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
     image = tmp_path / "image"
     subprocess.run(["mkfs.xfs", "-q", "-d", f"file,name={image},size=400m"], check=True)
-    subprocess.run(["mount", "--mkdir", "-o", "loop,prjquota", image, tmp_path / "root"], check=True)
-    node = Node(System(tmp_path / "root"))
+    node = Node(System(tmp_path))
+    subprocess.run(["mount", "--mkdir", "-o", "loop,prjquota", image, node.system.path("/srv")], check=True)
     node.system.path(CLAIMS).mkdir(parents=True)
     write_atomic(node.system.path("/etc/tmpfiles.d/nodebake-worker.conf"), f"d {CLAIMS} 0700 root root -\n")
     monkeypatch.setattr(limiter, "connect_as_node", lambda _: nullcontext(node))
@@ -105,7 +106,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
     monkeypatch.setattr(limiter, "_ASK_S", 0)
     monkeypatch.setattr(containers, "pods_of", lambda *_: [])
     yield node
-    subprocess.run(["umount", node.system.root], check=True)
+    subprocess.run(["umount", node.system.path("/srv")], check=True)
     image.unlink()
 
 
