@@ -1,5 +1,6 @@
 """Follow the page "Hand over media" as operator and as reviewer, and check what each kind of build lists."""
 
+import os
 import re
 import shutil
 import sqlite3
@@ -186,7 +187,7 @@ def test_a_receipt_for_other_inputs_is_not_accepted(build: Build) -> None:
     step = AdminFiles(replace(build, cluster=replace(build.cluster, nodes=build.cluster.nodes[:-1])))
     current = values_after(task(step), earlier)
     assert current["checksums"] != earlier["checksums"]
-    assert values_after(task(step), {**earlier, "inputs": current["inputs"]}) == current
+    assert values_after(task(step), {**earlier, "inputs": current["inputs"]})["checksums"] == current["checksums"]
 
 
 def test_a_receipt_for_other_outputs_of_earlier_steps_is_not_accepted(build: Build) -> None:
@@ -196,6 +197,19 @@ def test_a_receipt_for_other_outputs_of_earlier_steps_is_not_accepted(build: Bui
     assert values_after(definition, earlier) is earlier
     atomic.write(build.paths.schema, b"later")
     assert values_after(definition, earlier) is not earlier
+
+
+def test_a_listed_file_that_has_changed_is_built_again(build: Build) -> None:
+    earlier = values_after(task(AdminFiles(build)), {})
+    path = build.paths.known_hosts
+    original = path.read_text()
+    os.utime(path, (1, 1))
+    assert values_after(task(AdminFiles(build)), earlier) is earlier, "a restored cache has other times"
+    for content in (original[:-1], original.upper()):
+        path.write_text(content)
+        os.utime(path, (2, 2))
+        earlier = values_after(task(AdminFiles(build)), earlier)
+        assert path.read_text() == original
 
 
 def test_verify_refuses_every_changed_or_unlisted_file(build: Build, tmp_path: Path) -> None:
@@ -317,8 +331,11 @@ def test_files_that_are_out_of_date_leave_the_list(editing: doit_runs.BuildHost)
 def test_a_file_that_was_changed_after_its_build_is_not_signed(editing: doit_runs.BuildHost) -> None:
     seed = editing.build / SEED
     original = doit_runs.sha256(seed)
-    seed.write_text("forged")
-    editing.doit("node:worker-1")
+    stat = seed.stat()
+    with seed.open("r+") as file:
+        file.write("forged")
+    os.utime(seed, ns=(stat.st_atime_ns, stat.st_mtime_ns))
+    assert not tasks_in(editing.doit("node:worker-1"))
     assert f"{original}  {SEED}" in (editing.build / "SHA256SUMS").read_text()
     with closing(sqlite3.connect(editing.build / ".state.db")) as database, database:
         database.execute("update doit set task_data = replace(task_data, ?, ?)", (original, doit_runs.sha256(seed)))

@@ -22,7 +22,7 @@ from nodebake.builder.site.fingerprint import digest
 from nodebake.builder.site.paths import Paths
 from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError
-from nodebake.builder.util.hashing import sha256_of_each
+from nodebake.builder.util.hashing import sha256_of, sha256_of_each
 from nodebake.builder.util.progress import abbreviate
 from nodebake.protocol.artifacts.manifest import MAX_BYTES, Manifest, ManifestKind, Part, parse, verify
 from nodebake.protocol.errors import InstallError
@@ -36,13 +36,26 @@ def checksums(build: Build, paths: Sequence[Path]) -> dict[str, str]:
     """Hash files that were just written into the cluster's build folder.
 
     Returns:
-        Their parts in JSON, as "checksums". Without files, the result is empty.
+        Their parts as "checksums", and their modification times as "times", in JSON. Empty without files.
     """
     if not paths:
         return {}
     names = [str(path).removeprefix(f"{build.paths.folder}/") for path in paths]
-    sizes = [path.stat().st_size for path in paths]
-    return {"checksums": json.dumps(list(map(Part, names, sha256_of_each(paths), sizes, strict=True)))}
+    stats = [path.stat() for path in paths]
+    parts = map(Part, names, sha256_of_each(paths), (stat.st_size for stat in stats), strict=True)
+    return {"checksums": json.dumps(list(parts)), "times": json.dumps([stat.st_mtime_ns for stat in stats])}
+
+
+def has_changed_files(build: Build, stored: Mapping[str, str]) -> bool:
+    """Return whether a file from checksums() has changed since. Only a file with another time is read."""
+    times = set(json.loads(stored.get("times", "[]")))
+    for part in parts_in([stored]).values():
+        path = build.paths.folder / part.name
+        if not path.exists() or (stat := path.stat()).st_size != part.size:
+            return True
+        if stat.st_mtime_ns not in times and sha256_of(path) != part.digest:
+            return True
+    return False
 
 
 def seal(build: Build, values: Mapping[str, str], inputs_digest: str) -> dict[str, str]:

@@ -91,7 +91,7 @@ class _UpToDate:
         task.value_savers.append(lambda: {"inputs": current, **handover.seal(build, task.values, current)})
         if values.get("inputs") != current or handover.is_forged(build, values, current):
             return False
-        if not self._step.is_intact(self._key):
+        if not self._step.is_intact(self._key) or handover.has_changed_files(build, values):
             return False
         build.host.progress.warning_log.entries += map(BakeWarning.from_json, json.loads(values.get("warnings", "[]")))
         return True
