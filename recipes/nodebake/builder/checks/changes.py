@@ -20,7 +20,7 @@ from nodebake.builder.clusterfile.locations import Document
 from nodebake.builder.clusterfile.schema import ClusterFile
 from nodebake.builder.clusterfile.validation import CONTROL_PLANE_TAINT
 from nodebake.builder.model.cluster import Cluster, Node, join_ranges
-from nodebake.builder.model.history import History
+from nodebake.builder.model.history import Difference, History
 from nodebake.builder.model.versions import numbers, setting
 from nodebake.builder.render import kinds, objects, operator_objects
 from nodebake.builder.sources.components import versions_of
@@ -271,10 +271,10 @@ class _Comparison:
             problem = f"cannot change the service disks of {name} from {old} to {disks}: an update moves no data"
             remedy = f"undo this change, or follow {PROCEDURES}"
             yield "operatingSystem.disks", BakeError(problem, where=self._place(name, "name"), remedy=remedy)
-        old_members = _etcd_members(self._history.facts)
-        members = _etcd_members(self._now)
+        old_members = etcd_members(self._history.facts)
+        members = etcd_members(self._now)
         bases = (self._history.base, self._history.without_receipt.base)
-        if set(old_members).isdisjoint(members) and any(members != _etcd_members(base.facts) for base in bases):
+        if set(old_members).isdisjoint(members) and any(members != etcd_members(base.facts) for base in bases):
             problem = f"cannot replace all etcd members at once: the cluster's data is on {', '.join(old_members)}"
             remedy = f"keep at least one until the others have joined: {PROCEDURES}"
             yield "nodes", BakeError(problem, where=self._place(members[0], "name"), remedy=remedy)
@@ -375,8 +375,9 @@ class _Comparison:
         return next(_lines_naming(files, name), Location(self._cluster.file))
 
 
-def _etcd_members(facts: Facts) -> list[str]:
-    return sorted(name for name, machine in facts[Restricted.MACHINES].items() if machine.endswith(" etcd"))
+def etcd_members(facts: Difference) -> list[str]:
+    """Return the sorted names of etcd's members in the topic Restricted.MACHINES."""
+    return sorted(name for name, role in facts[Restricted.MACHINES].items() if role and role.endswith(" etcd"))
 
 
 def _changed_keys(old_json: str, new_json: str) -> list[str]:

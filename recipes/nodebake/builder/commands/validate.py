@@ -166,6 +166,9 @@ ONLY_IN_BUILDS = (
     "that the machines get each image that a pod names",
     "upgrades of charts and objects",
     "that the machines get all binaries and libraries",
+    "that the kernelModules, units and extraPackages exist",
+    "the sizes of media and disks",
+    "the secret store, endorsements and installBy",
     "where secrets end up",
 )
 

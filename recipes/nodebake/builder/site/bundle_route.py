@@ -1,4 +1,4 @@
-"""Find the earlier bundles that a site has to install first, because no update skips a minor version of Kubernetes."""
+"""Find the bundles to install first: no update skips a minor version of Kubernetes, or replaces all etcd members."""
 
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -54,7 +54,8 @@ def advice(paths: Paths, history: History, bundle: Path, goal: int) -> list[str]
     if route:
         names = ", ".join([*(stage.place.name for stage in route), bundle.name])
         lines.append(
-            f"No update skips a minor version of Kubernetes. From generation {reached}, install in order: {names}"
+            "No update skips a minor version of Kubernetes, or replaces all etcd members. "
+            f"From generation {reached}, install in order: {names}"
         )
     for stage in (*route, Stage(history.newest.number, goal, bundle, bundle)):
         if stage.base > reached:

@@ -8,7 +8,7 @@ from nodebake.builder.checks import changes, downgrades
 from nodebake.builder.credentials import fingerprints
 from nodebake.builder.credentials.profiles import admin_owner, owner_word
 from nodebake.builder.model.cluster import Node, join_ranges
-from nodebake.builder.model.history import History
+from nodebake.builder.model.history import Difference, History
 from nodebake.builder.site import facts, git_log, inputs
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.ownership import NO_HISTORY
@@ -117,14 +117,16 @@ def bundle_scope(history: History, *, is_complete: bool) -> BundleScope:
 
 
 def _oldest_updatable(history: History) -> int:
-    """Return the base's number, or a later one if an update from the base would skip a minor version of Kubernetes."""
-    topic = changes.Restricted.VERSIONS
+    """Return the base's number, or a later one if an update would skip a minor version or replace all etcd members."""
+    versions, machines = changes.Restricted.VERSIONS, changes.Restricted.MACHINES
     number = history.base.newest.number
-    version = history.base.facts[topic]["kubernetes"]
+    members = set(changes.etcd_members(history.facts))
+    older: Difference = {topic: history.base.facts[topic] for topic in (versions, machines)}
     for record in history.after_base:
-        if distance(version, history.facts[topic]["kubernetes"]) > 1:
+        steps = distance(str(older[versions]["kubernetes"]), history.facts[versions]["kubernetes"])
+        if steps > 1 or members.isdisjoint(changes.etcd_members(older)):
             number = record.generation.number
-        version = record.difference.get(topic, {}).get("kubernetes") or version
+        older = {topic: {**values, **record.difference.get(topic, {})} for topic, values in older.items()}
     return number
 
 
@@ -147,9 +149,13 @@ def check_changes_without_secrets(build: Build) -> None:
     """Check as check_changes() does, except for objects: the digests of their immutable fields need a secret key.
 
     Raises:
-        BakeError: For changes that a running cluster cannot take.
+        BakeError: For changes that a running cluster cannot take, and if the cluster's history is missing.
     """
-    history = with_base(build, build.ownership.history())
+    ownership = build.ownership
+    if ownership.id_path.exists() and not ownership.history_path.exists() and NO_HISTORY not in build.host.accepted:
+        problem = "cannot check for changes of a running cluster: the history is missing"
+        raise BakeError(problem, where=ownership.history_path, remedy="restore it from git or from a backup")
+    history = with_base(build, ownership.history())
     changes.check(build.cluster, history, changes.restricted_values(build.cluster, None), build.host.accepted)
 
 

@@ -109,3 +109,14 @@ def test_a_warning_in_a_site_names_the_installed_page(host: Host, monkeypatch: p
     monkeypatch.chdir(host.root)
     check = Check("page", lambda *_: [BakeWarning(Kind.NOT_PINNED, "see recipes/docs/README.md")])
     assert f"warning: see {RECIPES}/docs/README.md [not-pinned]" in run_checks(build, [check]).text
+
+
+def test_changes_do_not_pass_without_the_history(host: Host) -> None:
+    host.record(host.file("ha.yaml")).ownership.history_path.unlink()
+    result = validate(host, f"{FILE}networking: {{podSubnet: 10.99.0.0/16}}\n")
+    assert failed(result) == ["changes of a running cluster"] and "history" in str(result.errors[0])
+
+
+def test_the_settings_that_only_a_build_checks_are_named(host: Host) -> None:
+    result = validate(host, f"{FILE}operatingSystem: {{kernelModules: [x], units: [x.service], extraPackages: [xx]}}")
+    assert not result.errors and "kernelModules, units and extraPackages" in result.text.splitlines()[-1]

@@ -146,6 +146,12 @@ def test_a_bundle_does_not_claim_to_skip_a_minor_version(host: Host) -> None:
     assert [scope(host.record(host.file("ha.yaml", text))).base for text in texts] == [1, 1, 2]
 
 
+def test_a_bundle_does_not_claim_to_replace_all_etcd_members(host: Host) -> None:
+    both = FILE + "  - {name: control-2, role: control-plane, taints: [], address: 192.168.10.12}\n"
+    second = "".join(line for line in both.splitlines(keepends=True) if "control-1" not in line)
+    assert [scope(host.record(host.file("ha.yaml", text))).base for text in (FILE, both, second)] == [1, 1, 2]
+
+
 def test_a_lost_generation_becomes_a_second_parent_and_its_bundles_are_full(host: Host) -> None:
     file = host.file("ha.yaml")
     host.set_payload("same")

@@ -86,7 +86,7 @@ def replacing_bundles(build: Build, bundle: Path, base: int) -> Iterator[None]:
     """Let the block write a bundle. Then leave in the shared directory only what the sites still need.
 
     The cluster's earlier bundles move to replaced/, because a site may need their software for a restore. Those that
-    lead the site to the new bundle's `base` stay or return, because no update skips a minor version.
+    lead the site to the new bundle's `base` stay or return.
     """
     paths = build.paths
     route = bundle_route.find(paths, history.recorded(build), base)
