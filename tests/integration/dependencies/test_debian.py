@@ -634,6 +634,8 @@ def test_sites_share_versions_and_keep_their_own_packages(world: World, monkeypa
     assert lock_all("locked") == [first, second]
     assert lock_all("current") == [site | {"amd64/libssl": "3.5.10-1"} for site in (first, second)]
     assert not [note for note in notes if "(added)" in note]
+    lock_all("current")
+    assert notes[-1] == "Debian has no updates for the site haproxy.", "the other site's packages were not compared"
 
 
 @needs_apt

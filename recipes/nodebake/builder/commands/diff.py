@@ -103,7 +103,7 @@ def describe(build: Build, other: Cluster | None) -> Result:
         "groups": [_document(change, names) for change, names in groups.items()],
         "warnings": warnings,
     }
-    return Result("\n".join([*facts.describe(changes), *_text(groups), *warnings]), document)
+    return Result("\n".join([*facts.describe(changes), *_text(groups, changes), *warnings]), document)
 
 
 def preview_of(build: Build, cluster: Cluster, *, renew: bool = False) -> Build:
@@ -118,13 +118,15 @@ def _document(change: _Change, names: Sequence[str]) -> dict[str, object]:
     return {"machines": names, **asdict(change), "versions": changed_versions}
 
 
-def _text(groups: Mapping[_Change, Sequence[str]]) -> Iterator[str]:
+def _text(groups: Mapping[_Change, Sequence[str]], changes: Sequence[facts.Change]) -> Iterator[str]:
     for change, names in groups.items():
         if change != _UNCHANGED:
             yield f"{abbreviate(names)}:"
             yield from (f"  {line}" for line in _lines(change))
-    if _UNCHANGED in groups:
-        yield f"Unchanged: {abbreviate(groups[_UNCHANGED])}" if len(groups) > 1 else "No machine changes."
+    if list(groups) == [_UNCHANGED]:
+        yield "No file on a running machine changes." if changes else "No machine changes."
+    elif _UNCHANGED in groups:
+        yield f"Unchanged: {abbreviate(groups[_UNCHANGED])}"
 
 
 def _lines(change: _Change) -> Iterator[str]:

@@ -210,14 +210,18 @@ def _new_isos(build: Build) -> str:
     history = build.ownership.history()
     nodes = iso_renewal.machines(build.cluster, history)
     since = f"since generation {history.base.newest.number}"
+    expired = ""
+    if balancers := expired_media.machines(build, build.cluster.with_role("load-balancer")):
+        guide = with_installed_paths("recipes/docs/replace-a-machine.md")
+        expired = f"The ISOs of {abbreviate(balancers)} have expired, and cannot reinstall a load balancer ({guide})."
     if not nodes:
-        return f"No machine needs a new ISO {since}: machines from older ISOs catch up."
+        return expired or f"No machine needs a new ISO {since}: machines from older ISOs catch up."
     thin = {node.name for node in nodes if node.media == "thin"}
     shared = ", with this build's shared ISOs" if thin else ""
     if thin and any(node.media == "thin" and node.name not in thin for node in build.cluster.nodes):
         shared += ".\nKeep the earlier shared ISOs too: the other machines' seeds need them"
     names = join_ranges([node.name for node in nodes])
-    return f"New ISOs {since}: {names}. Carry them from {_short(build.paths.seeds)} too{shared}."
+    return f"New ISOs {since}: {names}. Carry them from {_short(build.paths.seeds)} too{shared}.\n{expired}".rstrip()
 
 
 def _media_to_keep(build: Build, bundle: Path | None = None) -> str:
@@ -225,6 +229,8 @@ def _media_to_keep(build: Build, bundle: Path | None = None) -> str:
     names = ["each machine's newest ISO with its SHA256SUMS"]
     if any(node.media == "thin" for node in build.cluster.nodes):
         names.append("the shared ISOs of the same build")
+    if build.cluster.iso_passphrase:
+        names.append("the ISOs' passphrases (apart from the ISOs)")
     if build.cluster.generates_console_passwords:
         names.append("the console passwords of the control planes")
     if build.cluster.backup_target:

@@ -5,7 +5,7 @@ from urllib.parse import urljoin
 
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import COMPONENTS, Component
-from nodebake.builder.sources.http.download import fetch, fetch_unpinned
+from nodebake.builder.sources.http.download import fetch, fetch_unpinned, locate
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.util.errors import BakeError
 
@@ -50,5 +50,6 @@ def fetch_and_lock(component: Component, url: str, build_host: BuildHost, *, tit
     fetch(url, f"sha256:{digest}", build_host, title=title)
     if locked is None:
         entry.confirm(digest, "upstream's checksum")
-        build_host.progress.note(f"{title}: verified with upstream's checksum, which is now in the lock file")
+        source = "upstream's" if locate(url, build_host) == url else "the mirror's"
+        build_host.progress.note(f"{title}: verified with {source} checksum, which is now in the lock file")
     return digest

@@ -101,7 +101,8 @@ def _lock(build: Build, others: list[Request], command: str | None) -> None:
     for change in changes:
         build.host.progress.note(f"Debian package {change}")
     if refresh and had_versions and not changes:
-        build.host.progress.note("Debian has no updates.")
+        scope = f" for the site {build.host.site}" if build.shared else ""
+        build.host.progress.note(f"Debian has no updates{scope}.")
     if command and had_versions and not (refresh or build.debian or build.host.imported):
         pending.warn_about_fixes(cluster, build.host, command)
 

@@ -119,3 +119,8 @@ def test_an_outline_has_the_files_and_the_programs_of_the_payload(tmp_path: Path
     predicted = diff._on_disk(outline(build, node.role, node.arch))
     assert {path for path, _ in built.items() ^ predicted.items()} == {PROGRAM_DIGESTS}
     assert json.loads(built[PROGRAM_DIGESTS].text).keys() <= json.loads(predicted[PROGRAM_DIGESTS].text).keys()
+
+
+def test_a_change_that_only_the_iso_has_is_not_denied(tmp_path: Path) -> None:
+    text = compare(tmp_path, "operatingSystem: {installDisk: {minSize: 100G}}").text
+    assert text == "changed machines: control-1\nNo file on a running machine changes."

@@ -91,3 +91,10 @@ def test_rekey_names_the_kubeconfig_that_starts_the_update(tmp_path: Path) -> No
     assert "with your old kubeconfig" in report.rekeyed(build, [admin_owner("admin")], build.secrets)
     output = report.rekeyed(build, [cluster.nodes[0].name], build.secrets)
     assert "not installed yet\n  2. Run kubectl nodebake update BUNDLE" in output
+
+
+def test_the_files_for_a_restore_include_the_passphrases(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    for setting, is_needed in (("", False), ("media: {isoPassphrase: true}", True)):
+        build = host.record(host.file("ha.yaml", FILE + setting))
+        assert ("passphrases" in report._media_to_keep(build)) == is_needed

@@ -19,6 +19,7 @@ from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol.updates.generation import Generation
 from tests.conftest import ROOT
 from tests.support import samples
+from tests.support.builder.build_host import FILE, Host
 from tests.support.builder.cluster_files import merged
 from tests.support.builder.reports import ZONES, texts, write
 from tests.support.security.certificates import private_ca
@@ -191,3 +192,12 @@ def test_a_secret_or_a_changed_bill_of_materials_fails_the_build(tmp_path: Path)
     build.paths.os_sbom("amd64").write_text('{"components": []}')
     with pytest.raises(BakeError, match="has changed since"):
         Report(build).run(None)
+
+
+def test_new_software_with_the_same_versions_is_not_called_unchanged(tmp_path: Path) -> None:
+    write(tmp_path, FILE)
+    Host(tmp_path).set_payload("a" * 64)  # as for a new image under the same tag
+    build = Host(tmp_path).create_build(tmp_path / "c.yaml")
+    Report(build).run(None)
+    first, note = texts(build.paths.report, "changes", "p")
+    assert first.startswith("No change is listed since") and "only if its name or tag has changed" in note

@@ -1,6 +1,7 @@
 """An update comes with ISOs only for new machines, and for those whose old ISO may no longer work."""
 
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -161,3 +162,14 @@ def test_a_new_shim_counts_and_other_packages_do_not(host: Host, monkeypatch: py
 
 def test_the_isos_of_a_lost_history_are_replaced(host: Host) -> None:
     assert renewed(host, after=Generation(7, "0" * 12)) == BOTH
+
+
+def test_an_expired_iso_of_a_load_balancer_is_not_said_to_catch_up(tmp_path: Path) -> None:
+    balancer = "  - {name: balancer, role: load-balancer, address: 192.168.10.31}\n"
+    text = SITE + balancer + "kubernetes: {loadBalancer: nodes, virtualIP: 192.168.10.9}\n"
+    host = Host(tmp_path)
+    renewed(host, text)
+    build = host.record(host.file("ha.yaml", merged(text, "kubelet: {maxPods: 90}")))
+    assert report._new_isos(build).startswith("No machine needs a new ISO")
+    advice = report._new_isos(replace(build, now=build.secrets.install_by))
+    assert "No machine needs" not in advice and "ISOs of balancer have expired" in advice

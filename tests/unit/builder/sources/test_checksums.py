@@ -55,7 +55,7 @@ def test_upstreams_checksums_are_locked(build_host: BuildHost) -> None:
     assert {(file.origin.version, file.origin.source) for file in files} == {("v1.36.8", "release")}
     locked = {f"https:/{FOLDER}/{name}": sha256(name.encode()) for name in KUBERNETES.files}
     assert build_host.choices.section(checksums.SECTION) == locked
-    assert "kubelet v1.36.8 amd64: verified with upstream's checksum" in messages(build_host)
+    assert "kubelet v1.36.8 amd64: verified with the mirror's checksum" in messages(build_host)
     assert binaries.cached_programs([KUBERNETES], ["kubelet"], "amd64", build_host)["kubelet"].read_text() == "kubelet"
 
 
