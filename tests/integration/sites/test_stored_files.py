@@ -21,6 +21,7 @@ from nodebake.builder.site import earlier, last_build, secret_files, stored_file
 from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.util.errors import BakeError
+from nodebake.protocol.updates import rotation
 from tests.conftest import copy_project
 from tests.support.applications.charts import package
 from tests.support.builder.build_host import FILE, NOW, Host
@@ -230,6 +231,13 @@ def test_a_colleagues_own_file_does_not_replace_the_first_stored_one(site: Site)
     (site.root / "ha.yaml.secrets/.site-files.json").unlink()  # as on a host that has only built with 0.5
     site.write(LOGIN, secret("own"))
     assert "has not seen" in site.error()
+
+
+def test_new_keys_keep_the_stored_files(site: Site) -> None:
+    build = site.open()
+    owners = [node.name for node in build.cluster.nodes]
+    secrets = store.rekey(build.store_dir, build.cluster, owners, now=NOW, kinds=rotation.KINDS, key=build.key)
+    assert LOGIN.encode() in secrets.site_files
 
 
 def test_a_reverted_store_is_refused(site: Site) -> None:

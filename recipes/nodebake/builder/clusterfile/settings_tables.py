@@ -209,7 +209,7 @@ REQUIRED: Final = (
     Rule(
         "kubelet",
         "cpuManagerPolicyOptions.* topologyManagerPolicyOptions.prefer-closest-numa-nodes",
-        "[01tTfF]|[tT]rue|TRUE|[fF]alse|FALSE",
+        "[01tTfF]|true|True|TRUE|false|False|FALSE",
         'Write "true" or "false", with quotes.',
     ),
     Rule("kubelet", "topologyManagerPolicyOptions.max-*", "[89]|[1-9][0-9]+", 'Write "8" or more, with quotes.'),
