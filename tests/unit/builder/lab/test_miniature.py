@@ -74,6 +74,27 @@ def test_both_states_have_the_same_machines_and_the_lost_changes_are_named(tmp_p
     assert lost_changes(later, later) == []
 
 
+def test_changes_of_the_sites_servers_and_certificates_are_named() -> None:
+    def site(folder: str, name: str) -> Cluster:
+        password = Path(folder, "password")
+        return samples.ha(
+            backup_target=BackupTarget(url=f"https://s3.example.org/{name}", password_file=password),
+            public_certificate=PublicCertificate((f"{name}.example.org",), key_file=Path(folder, "key")),
+            registries=(Registry("registry.example.org", username=name, password_file=password),),
+        )
+
+    assert lost_changes(site("earlier", "a"), site("later", "a")) == []
+    lost = lost_changes(site("earlier", "a"), site("later", "b"))
+    assert lost == ["backupTarget", "publicCertificate", "the logins of registries"]
+
+
+def test_a_change_that_no_machine_of_the_lab_gets_is_named(tmp_path: Path) -> None:
+    setting = "operatingSystem: {sysctls: {vm.swappiness: '1'}}"
+    earlier = load(tmp_path, cluster(node("arch: amd64")))
+    assert lost_changes(earlier, load(tmp_path, cluster(node("arch: amd64"), setting))) == []
+    assert lost_changes(earlier, load(tmp_path, cluster(node(setting)))) == ["settings of machines that the lab lacks"]
+
+
 @pytest.mark.parametrize("version", ["v1.36.9", "v1.37.3"])
 def test_each_state_keeps_its_kubernetes_version(tmp_path: Path, version: str) -> None:
     earlier, later = (load(tmp_path, cluster(f"kubernetes: {{version: {name}}}")) for name in ("v1.36.8", version))

@@ -1,10 +1,11 @@
 """Derive the smallest cluster that containers can run, and that has a place for a site's workloads. No I/O."""
 
 import json
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from ipaddress import IPv4Address
+from itertools import chain
 
 from nodebake.builder.model.cluster import SCALES, BackupTarget, Cluster, Endpoint, Link, Node
 from nodebake.builder.model.machine import MachineSettings
@@ -14,10 +15,17 @@ _MAX_WORKERS = 3
 # Prefixes of the kubelet's fields that describe the site's hardware. With them, the kubelet may not start on this host.
 _HARDWARE = ("cpuManager", "memoryManager", "topologyManager", "reserved", "kubeReserved", "systemReserved")
 # The settings that derive() replaces, and that an update can change
-_OF_SITES = {
-    "access.machineUsers": "users",
-    "access.consolePassword": "console_password",
-    "controlPlaneEndpoint": "control_plane_endpoint",
+_OF_SITES: dict[str, Callable[[Cluster], object]] = {
+    "access.machineUsers": lambda site: site.users,
+    "access.consolePassword": lambda site: site.console_password,
+    "controlPlaneEndpoint": lambda site: site.control_plane_endpoint,
+    "backupTarget": lambda site: site.backup_target and replace(site.backup_target, password_file=None),
+    "publicCertificate": lambda site: (
+        site.public_certificate and replace(site.public_certificate, key=b"", key_file=None)
+    ),
+    "the logins of registries": lambda site: {
+        entry.host: entry.username for entry in site.registries if entry.username
+    },
 }
 _OF_MACHINES: dict[str, Callable[[Node], object]] = {
     "machine networks": lambda node: (node.network, node.site_address, node.extra_networks),
@@ -84,10 +92,24 @@ def lost_changes(earlier: Cluster, later: Cluster) -> list[str]:
     changes = [
         name for name, read in _OF_MACHINES.items() if any(read(before) != read(after) for before, after in pairs)
     ]
-    changes += [key for key, field in _OF_SITES.items() if getattr(earlier, field) != getattr(later, field)]
+    changes += [name for name, read in _OF_SITES.items() if read(earlier) != read(later)]
+    in_lab = {node.name for node in derive(earlier, later).nodes}
+    if _differences(pairs) != _differences([pair for pair in pairs if pair[0].name in in_lab]):
+        changes.append("settings of machines that the lab lacks")
     if old.keys() != {node.name for node in later.nodes}:
         changes.append("added or removed machines")
     return changes
+
+
+def _differences(pairs: Sequence[tuple[Node, Node]]) -> set[tuple[Hashable, Hashable]]:
+    """Return the old and the new value of each changed setting that a container could have."""
+
+    def settings(node: Node) -> Sequence[Hashable]:
+        system = node.system or MachineSettings()
+        return node.kubelet_config, node.taints, system.files, system.sysctls, system.units
+
+    values = (zip(settings(before), settings(after), strict=True) for before, after in pairs)
+    return {(old, new) for old, new in chain.from_iterable(values) if old != new}
 
 
 def _workers(site: Cluster) -> list[Node]:
