@@ -1,6 +1,5 @@
 """Read and check the machines' settings of the cluster, and merge those of a node or pool into them."""
 
-import os
 import re
 import stat
 from collections.abc import Callable, Iterator
@@ -22,7 +21,6 @@ from nodebake.protocol.artifacts.installer_settings import DiskRule, is_persiste
 MAX_BYTES: Final = 1 << 20  # of all files of a machine. Each machine has its own copy in an update bundle.
 MAX_TOTAL_BYTES: Final = 64 << 20  # of all these copies. A control plane that catches up reads at most 256 MiB.
 _ONLY_ROOT: Final = (0o400, 0o600)
-_SECRET_NAME: Final = re.compile("credential|passw|secret|token", re.IGNORECASE)
 # A directory, the program that reads it, the names that the program reads there, and these names in words
 _READ_NAMES: Final = (
     (r"/etc/containerd/conf\.d", "containerd", r".*\.toml", "that ends in .toml"),
@@ -231,7 +229,7 @@ class MachineRules:
     def _check_secrecy(self, entry: FileEntry, source: Path, data: bytes, loc: Loc) -> None:
         """Ask for the permissions of a file that seems to be secret. Git does not keep the mode of its source."""
         source_mode = stat.S_IMODE(source.stat().st_mode)
-        is_private = _is_private(source_mode, f"{source.name} {entry.path}")
+        is_private = not source_mode & stat.S_IROTH  # with a strict umask, a secret looks like any other file
         is_searched = b"\0" not in data and entry.path != "/etc/nsswitch.conf"  # which has a line "passwd: files"
         finding = next(literal_secrets.in_file(data.decode(errors="replace") if is_searched else ""), None)
         if finding:
@@ -267,11 +265,3 @@ class MachineRules:
             self.findings.append(Finding(problem, "Remove the key. Give keys to pods as Secrets.", loc))
             return False
         return True
-
-
-def _is_private(mode: int, names: str) -> bool:
-    """Return whether somebody seems to keep a file from other users. A strict umask does that to every file."""
-    umask = os.umask(0o077)
-    os.umask(umask)
-    is_stricter = bool(~umask & ~mode & (stat.S_IRGRP | stat.S_IROTH))
-    return not mode & stat.S_IROTH and (is_stricter or bool(_SECRET_NAME.search(names)))

@@ -2,7 +2,6 @@
 
 import os
 import subprocess
-from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -248,24 +247,13 @@ def test_git_may_have_only_a_machines_public_files(
     assert len(secret_files.warnings(host.create_build(machine_file(host, text, mode, permissions)))) == stops
 
 
-@pytest.mark.parametrize(
-    ("umask", "name", "mode", "stops"),
-    [
-        (0o027, "issue", 0o640, False),
-        (0o027, "issue", 0o600, True),
-        (0o077, "issue", 0o600, False),
-        (0o077, "cifs.password", 0o600, True),
-    ],
-)
-def test_the_mode_that_every_new_file_gets_marks_no_secret(
-    host: Host, umask: int, name: str, mode: int, stops: bool
-) -> None:
-    host.file(name, "word\n").chmod(mode)
-    file = host.file("ha.yaml", f"{FILE}operatingSystem: {{files: [{{path: /etc/a, source: {name}}}]}}\n")
+@pytest.mark.parametrize(("umask", "mode"), [(0o027, 0o640), (0o077, 0o600)])
+def test_a_strict_umask_makes_no_private_file_public(host: Host, umask: int, mode: int) -> None:
+    file = machine_file(host, "hunter2\n", mode)
     previous = os.umask(umask)
     try:
-        with pytest.raises(BakeError, match="cannot choose the permissions") if stops else nullcontext():
-            assert secret_files.warnings(host.create_build(file)) == []
+        with pytest.raises(BakeError, match="cannot choose the permissions"):
+            host.create_build(file)
     finally:
         os.umask(previous)
 
