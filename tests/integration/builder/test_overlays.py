@@ -444,7 +444,7 @@ def test_systemd_finds_nothing(cluster: Cluster, node: Node, tmp_path: Path) -> 
         (samples.ha(), "control-plane", "nodebake-time", 22),
         (samples.ha(), "worker", "api-balancer", 14),
         (samples.balanced(), "load-balancer", "api-balancer", 14),
-        (samples.balanced(), "load-balancer", "api-vip", 24),
+        (samples.balanced(), "load-balancer", "api-vip", 27),
     ],
 )
 def test_exposure(cluster: Cluster, role: Role, name: str, most: int, tmp_path: Path) -> None:

@@ -115,6 +115,21 @@ def nodes_for_pods(lab: Lab) -> list[str]:
     return sorted(node.name for node in lab.cluster.kubelets if not node.taints)
 
 
+def owners_of_virtual_ip(lab: Lab) -> list[str]:
+    running = [machine for machine in lab.machines.values() if machine.is_on]
+    return [machine.name for machine in running if f"{lab.cluster.vip}/" in machine.run("ip -o -4 address").stdout]
+
+
+def wait_virtual_ip(lab: Lab, former: str = "") -> str:
+    """Wait until exactly one machine has the virtual IP, but not the machine `former`. Return its name."""
+
+    def only_owner() -> str:
+        owners = owners_of_virtual_ip(lab)
+        return owners[0] if len(owners) == 1 and owners != [former] else ""
+
+    return lab.wait(only_owner, 30, f"one machine has the virtual IP, instead of {former or 'none'}")
+
+
 def fetch_from_pod(lab: Lab, pod: str, url: str) -> str:
     command = (
         "busybox",

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 
@@ -78,19 +79,27 @@ def test_a_network_configuration_that_a_power_cut_has_emptied_is_written_again(b
 
 def test_the_virtual_ip_moves_to_the_second_load_balancer(bake: Baker) -> None:
     with switched_on(bake, "balanced") as lab:
-        install(lab)
-        lab.wait(lambda: len(owners_of_virtual_ip(lab)) == 1, 30, "one load balancer has the address")
-        [owner] = owners_of_virtual_ip(lab)
-        lab.machine(owner).crash()
+        install_balancers(lab)
+        checks.wait_virtual_ip(lab)  # although no check of the API can pass yet
+        install(lab, "control-1")
+        first = lab.machine(checks.wait_virtual_ip(lab))
+        first.run("systemctl stop api-balancer")
+        second = lab.machine(checks.wait_virtual_ip(lab, former=first.name))
+        lab.wait(lambda: lab.machine("control-1").run(READ_VIP).stdout == "ok", 30, "the API answers at the address")
+
+        first.run("systemctl start api-balancer")
+        second.crash()
         crashed = time.monotonic()
-        lab.wait(lambda: owners_of_virtual_ip(lab), 30, "the other load balancer has the address")
+        checks.wait_virtual_ip(lab)
         report(f"the address moved after {time.monotonic() - crashed:.1f} s")
         lab.wait(lambda: lab.machine("control-1").run(READ_VIP).stdout == "ok", 30, "the API answers at the address")
 
 
-def owners_of_virtual_ip(lab: Lab) -> list[str]:
-    running = [machine for machine in lab.machines.values() if machine.is_on]
-    return [machine.name for machine in running if f"{lab.cluster.vip}/" in machine.run("ip -o -4 address").stdout]
+def install_balancers(lab: Lab) -> None:
+    power_on(lab, "balancer-1", "balancer-2")
+    for name in ("balancer-1", "balancer-2"):
+        machine = lab.machine(name)
+        machine.wait(partial(machine.run, "systemctl is-active api-vip"), BOOT, "keepalived runs")
 
 
 # ---- tests that share one cluster, and leave it as it is
