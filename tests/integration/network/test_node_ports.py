@@ -1,5 +1,6 @@
 """Test on which addresses NodePorts answer, with the real kube-proxy in network namespaces."""
 
+import sys
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -20,11 +21,17 @@ OTHER_IP = "192.168.10.8"
 IPV4 = cluster_text(f"kubernetes: {{virtualIP: {VIRTUAL_IP}}}", planes=1)
 CLUSTER = merged(IPV4, dual_stack(IPV4))
 OWN_CHOICE = "kubernetes: {kubeProxy: {config: {nodePortAddresses: [primary]}}}"
-SERVE = "import socket; server = socket.create_server(('', 81))\nwhile True: server.accept()[0].close()"
+IPTABLES = "kubernetes: {kubeProxy: {config: {mode: iptables}}}"
+NO_NODE_PORT = 30081
 
 
-def connect(address: object) -> str:
-    return python(f"import socket; socket.create_connection(('{address}', 30080), 3)")
+def serve(address: str, port: int) -> list[str]:
+    program = f"import socket; server = socket.create_server(('{address}', {port}))\nwhile True: server.accept()"
+    return [sys.executable, "-c", program]
+
+
+def connect(address: object, port: int = 30080) -> str:
+    return python(f"import socket; socket.create_connection(('{address}', {port}), 3)")
 
 
 def route_node_ports(site: Site, cluster: Cluster) -> None:
@@ -35,11 +42,11 @@ def route_node_ports(site: Site, cluster: Cluster) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.needs("ip", "nft", "sysctl", "root")
-@pytest.mark.parametrize("is_older", [False, True], ids=["pinned", "older"])
-def test_node_ports_follow_the_virtual_ip(binaries: Path, tmp_path: Path, *, is_older: bool) -> None:
+@pytest.mark.needs("ip", "nft", "sysctl", "iptables", "root")
+@pytest.mark.parametrize("variant", ["pinned", "older", "iptables"])
+def test_node_ports_follow_the_virtual_ip(binaries: Path, tmp_path: Path, variant: str) -> None:
     programs = {path.name: path for path in binaries.iterdir()}
-    if is_older:
+    if variant == "older":
         if not KUBERNETES_1_34.is_dir():
             unavailable(f"{KUBERNETES_1_34} not found: install conda-forge's package kubernetes-server=1.34 there")
         programs["kube-proxy"] = KUBERNETES_1_34 / "kube-proxy"
@@ -47,7 +54,7 @@ def test_node_ports_follow_the_virtual_ip(binaries: Path, tmp_path: Path, *, is_
     folder.mkdir()
     for name, path in programs.items():
         (folder / name).symlink_to(path)
-    cluster = load(tmp_path, CLUSTER)
+    cluster = load(tmp_path, merged(CLUSTER, IPTABLES) if variant == "iptables" else CLUSTER)
     with ExitStack() as stack:
         site = Site(cluster, tmp_path, folder, stack)
         for namespace in site.nodes:
@@ -63,8 +70,9 @@ def test_node_ports_follow_the_virtual_ip(binaries: Path, tmp_path: Path, *, is_
         for client in ("m1", "m0", "a"):
             site.run(client, connect(VIRTUAL_IP))
         site.run("m1", f"{connect(OTHER_IP)} 2>&1 | grep refused")
-        restart_kube_proxy(site)
-        site.run("m1", connect(VIRTUAL_IP))
+        site.start("m0", "host-server", *serve(VIRTUAL_IP, NO_NODE_PORT))
+        for client in ("m1", "m0", "a"):
+            site.wait(client, connect(VIRTUAL_IP, NO_NODE_PORT))
 
         route_node_ports(site, load(tmp_path, merged(CLUSTER, OWN_CHOICE)))
         site.run("m1", f"{connect(VIRTUAL_IP)} 2>&1 | grep refused")
@@ -74,18 +82,9 @@ def test_node_ports_follow_the_virtual_ip(binaries: Path, tmp_path: Path, *, is_
 
 def add_service(site: Site) -> None:
     site.add_pod("m0", "a")
-    site.start("a", "ipv4-server", "sh", "-c", f"exec {python(SERVE)}")
+    site.start("a", "ipv4-server", *serve("", 81))
     address = site.run("a", "ip -4 -brief address show eth0").split()[2].partition("/")[0]
     site.create(resource("v1", "Service", "web", spec={"type": "NodePort", "ports": [{"port": 81, "nodePort": 30080}]}))
     item = resource("discovery.k8s.io/v1", "EndpointSlice", "web", labels={"kubernetes.io/service-name": "web"})
     endpoints = [{"addresses": [address], "nodeName": "p1"}]
     site.create(item | {"addressType": "IPv4", "ports": [{"port": 81}], "endpoints": endpoints})
-
-
-def restart_kube_proxy(site: Site) -> None:
-    """Make kube-proxy write all its rules again. It ends when its configuration changes."""
-    site.run("m0", f"echo >>{site.nodes['m0'].path('/etc/kubernetes/kube-proxy.yaml')}")
-    site.wait("m0", "! ss -tln | grep :10249")
-    site.run("m0", "nft flush set ip kube-proxy nodeport-ips")
-    site.start_unit("m0", "kube-proxy")
-    site.wait("m0", "nft list set ip kube-proxy nodeport-ips | grep elements")

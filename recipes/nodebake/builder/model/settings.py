@@ -1,6 +1,7 @@
 """Settings of Kubernetes and etcd that the cluster file passes on under upstream's names."""
 
 import json
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -36,10 +37,16 @@ class Settings:
     kube_proxy: str = ""
 
     @property
-    def has_own_node_port_rules(self) -> bool:
-        """True if the operator chooses the addresses of NodePorts, or another mode of kube-proxy than nftables."""
-        fields = json.loads(self.kube_proxy or "{}")
-        return "nodePortAddresses" in fields or fields.get("mode", "nftables") != "nftables"
+    def has_node_port_addresses(self) -> bool:
+        """True if the operator chooses the addresses on which NodePorts answer."""
+        return "nodePortAddresses" in json.loads(self.kube_proxy or "{}")
+
+    @property
+    def node_port_range(self) -> str:
+        """The NodePorts as FIRST-LAST. The API server's flag may also be one port, or FIRST+OFFSET."""
+        flag = dict(self.api_server).get("service-node-port-range", "")
+        ports = [int(number) for number in re.findall(r"\d+", flag)] or [30000, 32767]
+        return f"{ports[0]}-{sum(ports) if '+' in flag else ports[-1]}"
 
     @property
     def effective_pod_security(self) -> dict[str, Any]:

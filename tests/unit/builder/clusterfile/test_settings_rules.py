@@ -182,7 +182,7 @@ def test_the_fields_of_kube_proxy_merge_into_its_configuration(tmp_path: Path) -
     ("proxy", "is_routed"),
     [
         ("{config: {mode: nftables}}", True),
-        ("{config: {mode: iptables}}", False),
+        ("{config: {mode: iptables}}", True),
         ("{config: {nodePortAddresses: [primary]}}", False),
         ("false", False),
     ],
@@ -192,7 +192,14 @@ def test_the_operators_proxy_settings_decide_about_the_virtual_ip(tmp_path: Path
     files = texts(loaded, loaded.node("p1"))
     script = "/usr/local/lib/nodebake/route-node-ports"
     assert f"ExecStartPre=-{script}\n" in files["/etc/systemd/system/api-vip.service.d/nodebake-node-ports.conf"]
-    assert ("add rule" in files[script]) == is_routed
+    assert ("th dport 30000-32767 " in files[script]) == is_routed
+
+
+@pytest.mark.parametrize("ports", ["20000-20100", "20000+100"])
+def test_the_virtual_ip_follows_the_range_of_node_ports(tmp_path: Path, ports: str) -> None:
+    server = f"apiServer: {{extraArgs: {{service-node-port-range: {ports}}}}}"
+    loaded = load(tmp_path, cluster(f"kubernetes: {{virtualIP: 192.168.10.9, {server}}}"))
+    assert "th dport 20000-20100 " in texts(loaded, loaded.node("p1"))["/usr/local/lib/nodebake/route-node-ports"]
 
 
 def test_a_cluster_without_kube_proxy_has_only_its_kubeconfig(tmp_path: Path) -> None:
