@@ -29,6 +29,7 @@ PACKAGES = {  # program -> Debian package
     "docker-registry": "docker-registry",
     "pass": "pass",
     "podman": "podman",
+    "psql": "postgresql-client",
     "tinyproxy": "tinyproxy-bin",
     "fsck.vfat": "dosfstools",
     "ip": "iproute2",

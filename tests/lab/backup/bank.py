@@ -13,6 +13,7 @@ from tests.lab.harness.lab import Lab
 from tests.lab.harness.scenario import BOOT
 
 CLAIM = "default/data-bank-0"
+MANIFEST = Path(__file__).with_name("bank.yaml")
 _CLIENT = ("exec", "bank-0", "--", "sh", "-ec", 'PATH=$PATH:$(echo /usr/lib/postgresql/*/bin); exec "$@"', "sh")
 _LOAD_S = 3600  # longer than any test needs
 # Each transaction of pgbench adds the same amount to an account, a teller, a branch and the history.
@@ -30,7 +31,7 @@ def write(folder: Path, node: str = "") -> list[str]:
     """
     if not (folder / "postgresql.tar").exists():
         third_party.postgresql_image(folder / "postgresql.tar")
-    service, server = yaml.safe_load_all(Path(__file__).with_name("bank.yaml").read_text())
+    service, server = yaml.safe_load_all(MANIFEST.read_text())
     if node:
         server["spec"]["template"]["spec"]["nodeSelector"] = {"kubernetes.io/hostname": node}
     (folder / "bank.json").write_text(f"{json.dumps(service)}\n{json.dumps(server)}")

@@ -134,6 +134,12 @@ def web() -> list[dict[str, Any]]:
     return [daemons, service]
 
 
+def web_deployment() -> list[dict[str, Any]]:
+    """Return the objects of web(), with a Deployment of one pod instead of the DaemonSet."""
+    daemons, service = web()
+    return [daemons | {"kind": "Deployment"}, service]
+
+
 def deployment_on_storage(value: str, replicas: int = 3) -> dict[str, Any]:
     """Return a Deployment whose pods select nodes with this storage label."""
     labels = {"app": "on-storage"}
