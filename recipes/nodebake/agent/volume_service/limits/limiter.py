@@ -30,6 +30,7 @@ _PAUSE_S = 0.5
 _CHECK_S = 5
 _ASK_S = 60  # a node may not watch PersistentVolumes. It asks at each check only for one that is nearly full
 _RETRY_S = 300
+_RETRY_FACTOR = 1000  # times the duration of an attempt, which lists all files, and keeps restores away
 _NEW_S = 600  # a pod can exceed its new claim before the first check
 _LONGEST_PAUSE_S = 10
 
@@ -84,12 +85,13 @@ class Limiter:
                 self._ask(claim)
             project = projects.read(top)
             if claim.size not in (None, project.size if project else 0) and time.monotonic() >= claim.retry_at:
+                began_at = time.monotonic()
                 try:
                     with suppress(BusyError), directory.locked():
                         self._resize(claim.volume, directory, claim.size or 0)
                 except (AgentError, OSError) as error:
                     log.warning("cannot limit the claim %s: %s", claim.name, error)
-                    claim.retry_at = time.monotonic() + _RETRY_S
+                    claim.retry_at = began_at + max(_RETRY_S, _RETRY_FACTOR * (time.monotonic() - began_at))
             return _usage(claim.name, top)
 
     def _ask(self, claim: _Claim) -> None:
@@ -113,9 +115,11 @@ class Limiter:
             projects.Project(project.id, size).store(top)
         log.info("the volume %s now has %s", volume.path, f"a limit of {limit} bytes" if limit else "no limit")
 
-    def _paused(self, directory: Directory) -> AbstractContextManager[object]:
+    def _paused(self, directory: Directory, expected_s: float) -> AbstractContextManager[freezer.Pause]:
         writers = containers.writing_to(self._system, [directory.path])
         seconds = min([_LONGEST_PAUSE_S, *map(containers.tolerated_s, containers.pods_of(self._system, writers))])
+        if 2 * expected_s > seconds:
+            raise AgentError(f"its files take too long for the pause of {seconds:.1f} s that its pods may get")
         return freezer.paused(self._system, [writer.cgroup for writer in writers], seconds)
 
 

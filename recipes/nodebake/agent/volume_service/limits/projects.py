@@ -14,8 +14,9 @@ import logging
 import os
 import secrets
 import stat
+import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,6 +25,7 @@ from nodebake.protocol.errors import AgentError
 from ...host.system import System
 from ...volumes import scan, set_aside
 from ...volumes.directory import Directory
+from ..cloner.freezer import Pause
 from . import xfs
 
 log = logging.getLogger(__name__)
@@ -60,14 +62,26 @@ def read(top: int) -> Project | None:
     return project if project and project.size != _INCOMPLETE else None
 
 
-def create(top: int, pause_pods: Callable[[], AbstractContextManager[object]] | None = None) -> Project:
-    """Put an open tree into a new project without a limit. Raise AgentError or OSError."""
-    _dissolve(top)
-    project = Project(_unused_id(top), _INCOMPLETE).store(top)
-    if pause_pods:
-        _move_into(top, project.id, passes_on=False)  # pods do not notice this pass, which shortens the pause
-    with pause_pods() if pause_pods else nullcontext():
+def create(top: int, pause_pods: Callable[[float], AbstractContextManager[Pause]] | None = None) -> Project:
+    """Put an open tree into a project without a limit. Raise AgentError or OSError.
+
+    Args:
+        top: The top of a tree for which read() returns None.
+        pause_pods: Pauses the tree's pods for work that takes the given seconds. None if the volume is held.
+    """
+    project = _recorded(top) or Project(_unused_id(top), _INCOMPLETE).store(top)
+    if pause_pods is None:
         _move_into(top, project.id, passes_on=True)
+        return Project(project.id).store(top)
+    _move_into(top, project.id, passes_on=False)  # pods do not notice this pass, which shortens the pause
+    began_at = time.monotonic()
+    _move_into(top, project.id, passes_on=False)  # takes about as long as the pass in the pause
+    with pause_pods(time.monotonic() - began_at) as pause:
+        try:
+            _move_into(top, project.id, passes_on=True, check=pause.check)
+        except (AgentError, OSError):
+            _move_into(top, project.id, passes_on=False)  # otherwise pods get EXDEV until the next attempt
+            raise
     return Project(project.id).store(top)
 
 
@@ -85,7 +99,12 @@ def prepare_restored(directory: Directory) -> None:
 def dissolve(tree: Path) -> None:
     """Remove a tree's limit, if it has one, and let its directories accept files from anywhere."""
     with scan.opened(tree) as top:
-        _dissolve(top)
+        if project := _recorded(top):
+            Project(project.id, _INCOMPLETE).store(top)
+            if xfs.enforces_limits(top):
+                xfs.set_limit(top, project.id, 0)
+            _move_into(top, project.id, passes_on=False)
+            os.removexattr(top, _RECORD)
 
 
 def dissolve_all(system: System) -> None:
@@ -114,18 +133,10 @@ def _unused_id(top: int) -> int:
     return project
 
 
-def _dissolve(top: int) -> None:
-    if project := _recorded(top):
-        Project(project.id, _INCOMPLETE).store(top)
-        if xfs.enforces_limits(top):
-            xfs.set_limit(top, project.id, 0)
-        _move_into(top, project.id, passes_on=False)
-        os.removexattr(top, _RECORD)
-
-
-def _move_into(top: int, project: int, *, passes_on: bool) -> None:
+def _move_into(top: int, project: int, *, passes_on: bool, check: Callable[[], None] = lambda: None) -> None:
     xfs.set_project(top, project, passes_on=passes_on)
     for _, parent, name, status in scan.walk(top, ""):
+        check()  # a running pod could replace a link, and _create_link_again() would undo that
         kind = stat.S_IFMT(status.st_mode)
         if kind == stat.S_IFLNK and passes_on:
             with suppress(FileNotFoundError):
