@@ -55,9 +55,7 @@ class CustomWorkload:
         wanted = len(self.pods) if self.replicas is None else self.replicas
         available = sum(map(workloads.is_serving, self.pods))
         conditions = []
-        if reason := workloads.objection(
-            self.item
-        ):  # as between two steps of a rolling update, when all pods are ready
+        if reason := workloads.objection(self.item):  # all pods are ready between two steps of a rolling update
             available = min(available, wanted - 1)
             conditions = [{"type": "Ready", "status": "False", "reason": reason}]
         metadata = {**self.item.get("metadata", {}), "namespace": self.namespace, "name": self.name, "generation": 0}

@@ -81,6 +81,8 @@ def rehearse(site: Build, manifests: Sequence[str]) -> Result:
             omission = omission or "a seed Job has not completed"
         if not omission:
             results |= _update_and_roll_back(steps, second, old, new)
+            versions = set(new.controllers).difference(old.controllers)
+            results[Step.UPDATE] |= dict(proofs.inherited(versions, results[Step.INSTALL], results[Step.UPDATE]))
         changes = _limits(old_site, site.cluster, has_new_system=system != system_image(second)) if origin else []
         advice = _remember(site, new if Step.UPDATE in results else old, results)
         wants_upgrade = not (origin and origin.file.resolve() == site.cluster.file.resolve())
@@ -96,9 +98,12 @@ def _remember(site: Build, state: SiteState, results: table.Results) -> list[str
     refuted = {name for name, row in verdicts.items() if row.missing_images}
     kept = {name: images for name, images in lock.section(controller_images.SECTION).items() if name not in refuted}
     lines = []
-    if lock.path.exists() or not site.ownership.history().records:  # a new file would hide that the old one is lost
-        lock.replace({controller_images.SECTION: kept | proven})
-        lines += ["", f"{lock.path.name} now names the controllers whose images are proven. Commit that file."]
+    try:
+        if lock.path.exists() or not site.ownership.history().records:  # a new file would hide that the old one is lost
+            lock.replace({controller_images.SECTION: kept | proven})
+            lines += ["", f"{lock.path.name} now names the controllers whose images are proven. Commit that file."]
+    except BakeError as error:  # a read-only site must still get its results
+        lines += ["", f"{lock.path.name} is unchanged: {error.problem}"]
     if not argument("images"):  # otherwise the site may lack an image, which only an entry of the lock file can show
         lines += ["", "Without the new lock file, add these lines to the cluster file:", "", "acknowledgedWarnings:"]
         lines += [f"  - {json.dumps(f'{Kind.UNKNOWN_IMAGES}:{name}')}" for name in proven]

@@ -265,3 +265,25 @@ def test_images_of_tests_give_no_lines_that_would_hide_their_absence(site: Build
     state = SiteState(site.cluster, (), controllers=[OPERATOR])
     assert "acknowledgedWarnings:" not in rehearse._remember(site, state, {Step.INSTALL: {ROW: PROVEN}})
     assert list(controller_images.incomplete(site.cluster, [OPERATOR], site.host.choices, provided=()))
+
+
+@pytest.mark.parametrize(("version", "agent", "is_proven"), [("2.0", 1, False), ("2.0", 2, True), ("1.0", 1, True)])
+def test_pods_of_the_earlier_version_do_not_prove_a_controller(
+    site: Build, steps: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str, agent: int, is_proven: bool
+) -> None:
+    name = OPERATOR.replace("1.0", version)
+    states = [SiteState(site.cluster, (), controllers=[controller]) for controller in (OPERATOR, name)]
+    updated = {ROW: PROVEN._replace(started_images=[f"a.example/agent:{agent}"])}
+    monkeypatch.setattr(rehearse, "_build", Mock(side_effect=states))
+    monkeypatch.setattr(rehearse, "_update_and_roll_back", Mock(return_value={Step.UPDATE: updated}))
+    monkeypatch.setattr("nodebake.builder.site.history.generation", Mock(return_value=Mock(number=2)))
+    command_line.options["from"] = str(tmp_path)
+    assert ("from=." in rehearse.rehearse(site, []).text) != is_proven
+    assert (name in site.host.choices.section(controller_images.SECTION)) == is_proven
+
+
+@pytest.mark.usefixtures("steps")
+def test_a_read_only_site_gets_its_results(site: Build, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(site.host.choices, "replace", Mock(side_effect=BakeError("cannot write here")))
+    text = rehearse.rehearse(site, []).text
+    assert "is unchanged: cannot write here" in text and f"unknown-images:{OPERATOR}" in text

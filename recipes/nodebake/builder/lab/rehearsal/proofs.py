@@ -5,7 +5,7 @@ resource that owns it, and a workload without such an owner for the controller i
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from nodebake.builder.checks.objects import controller_images, controllers
 from nodebake.builder.checks.objects.named_images import references
@@ -53,6 +53,16 @@ def verdicts(snapshot: Snapshot, rows: Mapping[str, Verdict]) -> dict[str, Verdi
             verdict = Verdict(Status.READY, "seen at work", started_images=sorted(images[account]))
         results[row_title(name)] = verdict
     return results
+
+
+def inherited(
+    names: Iterable[str], installed: Mapping[str, Verdict], updated: Mapping[str, Verdict]
+) -> Iterator[tuple[str, Verdict]]:
+    """Yield other rows for the new versions of controllers that may only have kept the earlier version's pods."""
+    for title in map(row_title, names):
+        if title in installed and updated.get(title) == installed[title] and installed[title].status is Status.READY:
+            reason = "its pods have the same images as with its earlier version. Rehearse again with from=."
+            yield title, Verdict(Status.UNTESTABLE, reason)
 
 
 def _work(snapshot: Snapshot, accounts: Collection[_Account]) -> Iterator[tuple[set[_Account], list[str], set[str]]]:
