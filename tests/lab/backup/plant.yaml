@@ -1,4 +1,5 @@
 # The database of plant.py. applications/third_party.py builds its image.
+# recipes/docs/survive-a-server-loss.md shows these settings as tested.
 apiVersion: v1
 kind: Namespace
 metadata: {name: plant}
