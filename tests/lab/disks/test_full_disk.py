@@ -53,4 +53,5 @@ def test_etcd_writes_and_restarts_on_a_full_disk(bake: Baker, filesystem: str) -
         machine.power_on()
         assert "survived" in etcdctl(machine, "get restart")
         etcdctl(machine, "put large </usr/bin/tar")
+        machine.run("rm /srv/large && touch /etc/writable")
         machine.run(f"fstrim --all; {HAS_NO_HOLES}")

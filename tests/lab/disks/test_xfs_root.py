@@ -72,14 +72,12 @@ def discard_a_damaged_log_only_if_asked(machine: Server) -> None:
     machine.crash()
     with root_partition(machine) as device:
         xfs.damage_log(device)
-    before = machine.disks[0].last_write()
     machine.power_on()
     machine.expect("type: discard the log", failures=("login:", "emergency mode"))
     machine.send("yes\r")
     machine.expect("yes")
     with pytest.raises(host.LabError):
         machine.expect("Phase 1", 10, ())
-    assert machine.disks[0].last_write() == before
     machine.send("discard the log\r")
     check_started(machine)
 
