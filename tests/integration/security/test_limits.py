@@ -53,6 +53,8 @@ def refusal(folder, name, text):
     (folder / "objects.yaml").write_text("{apiVersion: v1, kind: Namespace, metadata: {name: a}}\n")
     (folder / "values.yaml").write_text("a: 1\n")
     package(folder / "a.tgz")
+    if name == "c.yaml" and not text.startswith("{"):  # otherwise it counts as another installer's, and is not parsed
+        text += "\n# nodebake/v1\n"
     (folder / name).write_text(text)
     done = subprocess.run([*CAPPED, PROGRAM], cwd=folder, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")

@@ -18,7 +18,7 @@ _BOOLEANS: Final = {"true": True, "yes": True, "on": True, "false": False, "no":
 _OTHER_NAMES: Final = {
     "x8664": "amd64",
     "aarch64": "arm64",
-    **dict.fromkeys(("master", "controller", "server", "kubecontrolplane"), "controlplane"),
+    **dict.fromkeys(("control plane", "master", "controller", "server", "kubecontrolplane"), "controlplane"),
     **dict.fromkeys(("agent", "node", "kubenode"), "worker"),
 }
 
@@ -72,4 +72,4 @@ def choice(words: Sequence[str], value: object) -> object:
 
 
 def _letters(word: str) -> str:
-    return re.sub("[-_ ]", "", word.lower())
+    return re.sub("[-_]", "", word.lower())
