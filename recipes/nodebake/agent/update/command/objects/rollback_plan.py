@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Iterator, Mapping
 from http import HTTPStatus
@@ -147,7 +148,7 @@ class RollbackPlan:
         if name.startswith("Secret "):
             returns = not (item.get("data") or {}).items() <= live.get("data", {}).items()
         elif data_objects.api_group(name) == data_objects.RBAC:
-            returns = _permission(item) != _permission(live or item)
+            returns = _parties(item) != _parties(live or item) or not _grants(item) <= _grants(live)
         else:
             return
         if returns or not live:
@@ -155,12 +156,19 @@ class RollbackPlan:
             self.lines.append(f"BROUGHT BACK: {name}")
 
 
-def _permission(item: Json) -> object:
-    """Return what a role or a binding grants, without the defaults that the API server adds."""
+def _parties(item: Json) -> object:
+    """Return what a binding connects or a role aggregates, without the defaults that the API server adds."""
     parties = [item.get("roleRef") or {}, *(item.get("subjects") or ())]
     names = [(party.get("kind"), party.get("namespace"), party.get("name")) for party in parties]
     labels = {key: value for key, value in (item["metadata"].get("labels") or {}).items() if "aggregate" in key}
-    return names, labels, item.get("aggregationRule") or item.get("rules") or None
+    return names, labels, item.get("aggregationRule") or None
+
+
+def _grants(role: Json) -> set[tuple[str | None, ...]]:
+    """Return each single thing that a role's own rules allow. A role that only loses some gives nobody new access."""
+    rules = () if role.get("aggregationRule") else role.get("rules") or ()
+    keys = ("verbs", "apiGroups", "resources", "resourceNames", "nonResourceURLs")
+    return {grant for rule in rules for grant in itertools.product(*(rule.get(key) or [None] for key in keys))}
 
 
 def _content(item: Json) -> Json:
