@@ -29,6 +29,8 @@ _PATTERNS = (
     f"{paths.KUBELET_PKI}/*-current.pem",
 )
 _OPTIONAL = (paths.ENDORSEMENT, paths.TRUSTED_CAS)  # the cluster works after these certificates have expired
+_FIRST_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
+_FIELDS = re.compile(r"^ +Not Before: (.*)\n +Not After : (.*)\n +Subject: ?(.*)", re.MULTILINE)
 _IN_KUBECONFIG = re.compile(r"client-certificate-data: *[\"']?([A-Za-z0-9+/=]+)")
 
 
@@ -68,9 +70,10 @@ def read_all(system: System, new_files: Mapping[str, bytes] | None = None) -> It
 def check_all(system: System, now: datetime, new_files: Mapping[str, bytes] | None = None) -> list[Certificate]:
     """Check the certificates of read_all()."""
     results = []
-    for path, pem in read_all(system, new_files):
-        if output := describe(pem, "-subject", "-startdate", "-enddate"):
-            results.append(_check_dates(path, output, now))
+    pems = dict(read_all(system, new_files))
+    for path, fields in zip(pems, _read_fields(list(pems.values())), strict=True):
+        if fields:
+            results.append(_check_dates(path, *fields, now))
         elif run(["openssl", "version"]).code != 0:
             system.record_unreadable("the certificates", "openssl is not installed")
             break
@@ -102,13 +105,20 @@ def describe(pem: bytes, *options: str) -> str:
     return result.text if result.code == 0 else ""
 
 
-def _check_dates(path: str, openssl_output: str, now: datetime) -> Certificate:
-    fields = dict(line.split("=", 1) for line in openssl_output.splitlines() if "=" in line)
-    subject = fields.get("subject", "").strip()
+def _read_fields(pems: list[bytes]) -> list[tuple[str, str, str] | None]:
+    """Return the start, the end and the subject of each PEM's first certificate, or None if openssl cannot read it."""
+    firsts = b"\n".join(match[0] for match in map(_FIRST_CERTIFICATE.search, pems) if match)
+    fields = _FIELDS.findall(run(["openssl", "storeutl", "-noout", "-text", "-certs", "/dev/stdin"], data=firsts).text)
+    if len(fields) == len(pems):
+        return fields
+    return [next(iter(_FIELDS.findall(describe(pem, "-text"))), None) for pem in pems]  # which file is damaged?
+
+
+def _check_dates(path: str, start: str, end: str, subject: str, now: datetime) -> Certificate:
     try:
-        not_before = _parse_date(fields["notBefore"])
-        not_after = _parse_date(fields["notAfter"])
-    except (KeyError, ValueError, OverflowError):
+        not_before = _parse_date(start)
+        not_after = _parse_date(end)
+    except (ValueError, OverflowError):
         return Certificate(path, subject, problem="is damaged: its validity dates cannot be read")
     action = _action(path)
     warning_period = WARNING_PERIOD if action else (not_after - not_before) * KUBELET_WARNING_FRACTION
