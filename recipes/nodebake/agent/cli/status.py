@@ -1,6 +1,7 @@
 """The commands that report on this machine: `nodebake status`, `health`, `diagnose` and `warn`.
 
 They also work if files are missing or damaged, if systemd is not running, or if the installation is incomplete.
+Each command imports only its own modules, because the imports take longer than the checks.
 """
 
 from __future__ import annotations
@@ -15,7 +16,6 @@ from nodebake.protocol.exit_codes import ExitCode
 
 from ..host.system import System
 from ..kube.client import ApiError
-from ..status import collect, node_condition, terminal
 from ..status.health import find_problems
 from ..status.network import checks as network_checks
 
@@ -27,9 +27,11 @@ def status(*, as_json: bool, whole_cluster: bool, is_strict: bool = False) -> Ex
     if is_strict and not whole_cluster:
         raise UsageError("--strict needs --cluster", "Run on a control plane: sudo nodebake status --cluster --strict")
     if whole_cluster:
-        from .cluster_status import show  # `nodebake health` runs often, and does not need its imports
+        from .cluster_status import show
 
         return show(as_json=as_json, is_strict=is_strict)
+    from ..status import collect, terminal
+
     state = collect.gather(System())
     if as_json:
         print(state.json())
@@ -49,7 +51,7 @@ def health() -> ExitCode:
 
 def diagnose(output: Path | None, *, whole_cluster: bool) -> None:
     """Write the archive for support, and print its path."""
-    from ..status.diagnostics.diagnose import write  # `nodebake health` runs often, and does not need this large module
+    from ..status.diagnostics.diagnose import write
     from .cluster_diagnose import add_machines
 
     diagnosis = write(System(), output, add_machines if whole_cluster else None)
@@ -61,6 +63,8 @@ def diagnose(output: Path | None, *, whole_cluster: bool) -> None:
 
 def warn() -> None:
     """Log this machine's warnings, and write them to a condition of its Node."""
+    from ..status import collect, node_condition
+
     system = System()
     now = datetime.now(UTC)
     state = collect.gather(system, now)

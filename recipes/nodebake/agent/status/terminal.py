@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from itertools import accumulate
+from typing import TYPE_CHECKING
 
 from nodebake.protocol import paths
 from nodebake.protocol.tables import WIDTH, lay_out
@@ -18,10 +19,12 @@ from ..host.systemd import Unit
 from ..volumes import set_aside_list, space_report
 from .certificates import Certificate, first_deadline
 from .cluster_objects import Release
-from .collect import Status
 from .endpoints import Endpoint
 from .first_boot import StepProgress, StepState
 from .target import next_bundle_advice
+
+if TYPE_CHECKING:
+    from .collect import Status  # `status --cluster` needs none of that module's many imports
 
 
 class _Colour(StrEnum):

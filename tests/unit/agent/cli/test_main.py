@@ -55,6 +55,13 @@ def test_parsing_imports_no_module_of_a_command() -> None:
     assert "cryptography" not in output.split()
 
 
+@pytest.mark.parametrize("module", ["status", "cluster_status"])
+def test_health_and_the_clusters_status_do_not_import_a_machines_status(module: str) -> None:
+    script = f"import sys, nodebake.agent.cli.{module}; print(*sys.modules)"
+    output = subprocess.check_output([sys.executable, "-B", "-c", script], cwd=AGENT.parents[1], text=True)
+    assert "nodebake.agent.status.collect" not in output.split()
+
+
 def test_help_lists_no_programs_of_units() -> None:
     text = parser.build().format_help()
     assert "repair-etcd" in text
