@@ -17,7 +17,7 @@ restic:
   restic: [usr/bin/restic] # copies and restores the volumes of its node
 kubelet:
   conntrack: [usr/sbin/conntrack] # kube-proxy ends connections to removed endpoints
-  ethtool: [usr/sbin/ethtool]
+  ethtool: [usr/sbin/ethtool] # disable-tunnel-offload
   iptables: [usr/sbin/xtables-nft-multi, usr/lib/*/xtables] # flanneld does not start without it, even with nftables
   nftables: [usr/sbin/nft] # kube-proxy, flanneld, the portmap plugin
 control-plane:

@@ -24,6 +24,7 @@ PACKAGES = {  # program -> Debian package
     "chromium": "chromium",
     "curl": "curl",
     "sudo": "sudo",
+    "ethtool": "ethtool",
     "faketime": "faketime",
     "docker-credential-pass": "golang-docker-credential-helpers",
     "docker-registry": "docker-registry",

@@ -510,6 +510,15 @@ def test_multus_cannot_use_the_nodes_former_subnet(subnet: str, is_kept: bool, t
     assert (tmp_path / "00-multus.conflist").exists() == is_kept
 
 
+@pytest.mark.parametrize("backend", ["vxlan", "host-gw"])
+def test_only_tunnels_get_the_setting_for_vmxnet3(backend: str) -> None:
+    cluster = samples.ha(flannel_backend=backend)
+    files = texts(cluster, cluster.workers[0])
+    program = "/usr/local/lib/nodebake/disable-tunnel-offload"
+    is_called = f"ExecStartPost={program}\n" in files["/etc/systemd/system/flanneld.service"]
+    assert is_called == (program in files) == (backend == "vxlan")
+
+
 def test_an_empty_subnet_file_writes_no_conflist(tmp_path: Path) -> None:
     program = tmp_path / "program"
     program.write_text(texts(samples.ha(), samples.ha().workers[0])["/usr/local/lib/nodebake/write-cni-config"])

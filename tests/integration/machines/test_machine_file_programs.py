@@ -31,6 +31,8 @@ VALID = {
     f"{UNITS}/masked.service": "",
     f"{UNITS}/mnt-backups.mount": "[Mount]\nWhat=nfs.test:/a\nWhere=/mnt/backups\nType=nfs\n",
     f"{UNITS}/containerd.service.d/proxy.conf": "[Service]\nEnvironment=HTTPS_PROXY=http://a.test\n",
+    f"{UNITS}/flanneld.service.d/offload.conf": "[Service]\n"
+    "ExecStartPost=/opt/nodebake/current/bin/ethtool --offload flannel.1 tx-checksum-ip-generic off\n",
     f"{UNITS}/iscsid.service.d/nice.conf": "[Service]\nNice=1\n",
     f"{UNITS}/service.d/all.conf": "[Service]\nLimitCORE=0\n",
     f"{UNITS}/user-.slice.d/limit.conf": "[Slice]\nTasksMax=100\n",

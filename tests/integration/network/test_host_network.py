@@ -2,6 +2,7 @@
 
 import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -176,6 +177,31 @@ def test_a_machine_that_reaches_no_dns_pod_has_a_warning(prober: Host, hosts: Ho
     assert prober.problems() == []
     [warning] = prober.probe(*hosts[1:])
     assert "DNS pods on control-2, control-3" in warning and "UDP port 8472" in warning
+
+
+def test_a_firewall_that_forwards_only_ping_is_named(prober: Host, hosts: Hosts) -> None:
+    """ufw has such rules."""
+    hosts[1].run(chain("forward", "drop", "ip protocol icmp accept"))
+    [warning] = prober.probe(*hosts[1:])
+    assert "on control-2 through the pod network, but TCP does not. Either a firewall" in warning
+
+
+@pytest.mark.needs("ethtool")
+@pytest.mark.usefixtures("machines")
+def test_a_faulty_checksum_offload_is_named_and_the_remedy_works(tmp_path: Path) -> None:
+    with namespaces.cluster(tmp_path, 2) as (host, peer):
+        rules = "type filter hook forward priority 0; udp dport 8472 drop"
+        host.switch.run(f"nft 'table bridge test {{ chain forward {{ {rules}; }}; }}'")
+        host.switch.call(namespaces.relay_tunnel, "port1", "port2")
+        host.switch.call(namespaces.relay_tunnel, "port2", "port1")
+        [warning] = host.probe(peer)
+        assert "checksum offload is faulty" in warning
+        command = warning.partition(f"on both machines: {paths.CURRENT_PAYLOAD}/bin/")[2].partition(". See ")[0]
+        host.run(command)
+        assert not host.pod.call(connects, peer.pod_address, 53, 0.5)
+        peer.run(command)
+        assert host.pod.call(connects, peer.pod_address, 53, LONG_S)
+        assert host.probe(peer) == []
 
 
 def test_a_smaller_mtu_of_another_machine_is_found(prober: Host, hosts: Hosts) -> None:

@@ -6,7 +6,7 @@ import shlex
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from nodebake.builder.lab import host
@@ -27,11 +27,16 @@ done
 """
 
 
-def run_pytest(folder: Path, *arguments: str) -> str:
-    """Boot a machine without a network, run pytest there as root, and return the machine's console."""
+def run_pytest(folder: Path, *arguments: str, drivers: Sequence[str] = (), devices: Sequence[str] = ()) -> str:
+    """Boot a machine without a network, run pytest there as root, and return the machine's console.
+
+    Args:
+        drivers: Further kernel modules to load.
+        devices: Further devices, as QEMU names them.
+    """
     kernel = rootfs.obtain(rootfs.KERNEL)
     qemu = rootfs.obtain(rootfs.EMULATOR["amd64"])
-    modules = list(dict.fromkeys(name for module in _MODULES for name in _unpack(kernel, module, folder)))
+    modules = list(dict.fromkeys(name for module in (*_MODULES, *drivers) for name in _unpack(kernel, module, folder)))
     pytest = [sys.executable, "-B", "-m", "pytest", "-n0", "--noconftest", "-pno:cacheprovider", *arguments]
     command = f"cd {shlex.quote(str(Path.cwd()))}; PATH={host.PATH} TMPDIR=/run CI=true {shlex.join(pytest)}"
     (folder / "init").write_text(_INIT.format(modules=" ".join(modules), command=shlex.quote(command)))
@@ -44,6 +49,7 @@ def run_pytest(folder: Path, *arguments: str) -> str:
     options += ["-cpu", "Westmere,model=54", "-m", "1536", "-display", "none", "-serial", "stdio"]
     options += ["-kernel", next(kernel.glob("boot/vmlinuz-*")), "-initrd", folder / "initrd"]
     options += ["-append", "console=ttyS0 quiet panic=-1"]
+    options += [word for device in devices for word in ("-device", device)]
     options += ["-virtfs", "local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap"]
     return host.run([*qemu_command(qemu, "qemu-system-x86_64"), *options], stdin="", timeout=1200).stdout
 

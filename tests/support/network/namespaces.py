@@ -30,6 +30,8 @@ _ROOT = Path(__file__).parents[3]
 CONTROL_PLANE_UNITS = ("kubelet.service", "kube-apiserver.service", "etcd.service")
 API_SERVICE = "10.96.0.1"  # leads to the pod's own machine
 PORTS = (53, 2379, 2380, 2382, 6443, 6444, 10250)
+_DESTINATION_PORT = slice(36, 38)  # in an Ethernet frame with IPv4
+_UDP_CHECKSUM = slice(40, 42)
 
 
 class Namespace:
@@ -62,6 +64,7 @@ class Host(Namespace):
 
     def __init__(self, stack: ExitStack, switch: Namespace, folder: Path, number: int) -> None:
         super().__init__(stack, switch)
+        self.switch = switch
         self.number = number
         self.name = f"control-{number}"
         self.address = f"192.168.10.{number}"
@@ -170,6 +173,28 @@ def connects(address: str, port: int, seconds: float) -> bool:
     with suppress(OSError), socket.create_connection((address, port), seconds):
         return True
     return False
+
+
+def relay_tunnel(source: str, target: str) -> None:
+    """Copy VXLAN packets between two ports of the switch, like a network card that omits their inner checksums.
+
+    A packet socket gets a packet as the sender's kernel hands it to the card, and the receiver checks the copy.
+    """
+    receiver = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
+    receiver.bind((source, socket.ETH_P_ALL))
+    sender = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
+    sender.bind((target, 0))
+
+    def relay() -> None:
+        with suppress(OSError):  # the port is gone
+            while True:
+                frame, (_, _, direction, *_) = receiver.recvfrom(1 << 16)
+                if direction != socket.PACKET_OUTGOING and frame[_DESTINATION_PORT] == (8472).to_bytes(2):
+                    copy = bytearray(frame)
+                    copy[_UDP_CHECKSUM] = bytes(2)  # the outer checksum is optional
+                    sender.send(copy)
+
+    threading.Thread(target=relay, daemon=True).start()
 
 
 def shorten_probes(seconds: float) -> None:

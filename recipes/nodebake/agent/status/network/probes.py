@@ -28,7 +28,7 @@ from ...host.system import System
 from ...kube.as_node import connect_as_node, is_ready
 from ...kube.client import ApiError, Connection
 from ...kube.resources import NODES
-from .topology import Topology
+from .topology import TUNNEL, Topology
 
 log = logging.getLogger(__name__)
 
@@ -72,6 +72,7 @@ class Peer(NamedTuple):
 class _Fault(Enum):
     KUBELET = auto()
     POD = auto()
+    TUNNELED_TCP = auto()
     LARGE_PACKETS = auto()
 
 
@@ -160,7 +161,8 @@ def _probe(topology: Topology, peer: Peer) -> list[_Fault]:
     if peer.dns_pod is None:
         return faults
     if not _answers_tcp(peer.dns_pod, _DNS_PORT):
-        faults.append(_Fault.POD)
+        tunnel_works = topology.pods and topology.pods.has_tunnel and _answers_ping(peer.dns_pod)
+        faults.append(_Fault.TUNNELED_TCP if tunnel_works else _Fault.POD)
     elif _answers_ping(peer.dns_pod) and not _answers_ping(peer.dns_pod, is_large=True):
         faults.append(_Fault.LARGE_PACKETS)
     return faults
@@ -171,6 +173,13 @@ def _explain(topology: Topology, fault: _Fault, nodes: str) -> str:
         return (
             f"large packets do not reach the pods on {nodes}, although small packets do, so connections between pods"
             " hang. Give all machines and switches the same MTU (mtu in the cluster file). To see the MTU: ip link"
+        )
+    if fault is _Fault.TUNNELED_TCP:
+        return (
+            f"ping reaches the DNS pods on {nodes} through the pod network, but TCP does not. Either a firewall blocks"
+            " forwarded TCP, or a network interface's checksum offload is faulty. To turn that offload off, run as root"
+            f" on both machines: {paths.CURRENT_PAYLOAD}/bin/ethtool --offload {TUNNEL} tx-checksum-ip-generic off."
+            f" See {_RUNBOOK}"
         )
     if fault is _Fault.KUBELET:
         symptom = f"cannot connect to TCP port {KUBELET_PORT} of {nodes}, so kubectl logs and exec fail for pods there"
