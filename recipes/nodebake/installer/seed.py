@@ -57,7 +57,8 @@ def find(disks: Sequence[Disk]) -> Disk:
     if not drives:
         raise AgentError(
             "cannot find this machine's ISO: no drive has the label cidata",
-            "attach this machine's ISO. With boot.iso or network boot, attach its seed as a further drive",
+            "attach this machine's ISO. With boot.iso or network boot, attach its seed as a further drive. "
+            "A USB stick needs an exact copy, from dd or Rufus' DD mode",
         )
     if len(drives) > 1:
         names = " and ".join(disk.path for disk in drives)

@@ -58,7 +58,7 @@ SEED = {
     "first-boot",
     "node.tar",
 }
-BOOT_FILES = {"efi.img", "vmlinuz", "initrd.img", "os.img", "installer.img", "EFI/debian/grub.cfg"}
+BOOT_FILES = {"esp.img", "vmlinuz", "initrd.img", "os.img", "installer.img", "EFI/debian/grub.cfg"}
 ROOT = os.geteuid() == 0
 
 THIN = {
@@ -623,7 +623,7 @@ def test_all_programs_read_the_same_iso_contents(
     # For xorriso, El Torito's catalog is not a file. Joliet lacks the second name of grub.cfg.
     assert digests.keys() - {"boot.cat", "grub.cfg"} == SEED | BOOT_FILES
     recorded = {file.name: file.sha256 for file in read_fetched(ha(baked) / "os/amd64.json")}
-    assert all(digests[name] == recorded[name] for name in ("efi.img", "vmlinuz", "initrd.img", "os.img"))
+    assert all(digests[name] == recorded[name] for name in ("esp.img", "vmlinuz", "initrd.img", "os.img"))
     assert digests["node.tar"] == sha256(tarball)
     program_in_overlay = baked.root / "overlays/common/opt/nodebake/first-boot"
     assert digests["first-boot"] == sha256(program_in_overlay)

@@ -84,7 +84,7 @@ def log_in(console: Server | Terminal, user: str, password: str = PASSWORD) -> N
 
 @pytest.mark.parametrize("device", ["ide-cd", "usb-storage"])
 def test_a_legacy_bios_asks_for_uefi_and_tries_the_next_device(device: str, tmp_path: Path) -> None:
-    seed.write_iso({"efi.img": bytes(4 << 20)}, tmp_path / "a.iso", label=seed.LABEL, mtime=1)
+    seed.write_iso({"esp.img": bytes(4 << 20)}, tmp_path / "a.iso", label=seed.LABEL, mtime=1)
     drive = f"-drive if=none,id=iso,format=raw,file=a.iso -usb -device {device},drive=iso,bootindex=0"
     with terminal(f"qemu-system-x86_64 -nographic -nic none {drive}", tmp_path) as console:
         wait(lambda: b"No bootable device" in console.log.read_bytes(), 120, "the BIOS has tried all devices")

@@ -2,7 +2,9 @@
 
 import struct
 
-EFI_IMAGE = "efi.img"  # the FAT file system with the boot loaders of a bootable volume
+# The FAT file system with the boot loaders of a bootable volume. If Rufus (4.16) finds a file efi*.img, it unpacks the
+# ISO by default, and the installer finds no ISO on that stick. Otherwise Rufus always writes an exact copy.
+EFI_IMAGE = "esp.img"
 BLOCK = 2048  # bytes
 EFI_TYPE = 0xEF  # both El Torito's platform and the MBR's partition type (UEFI 2.10, 13.3.2.1 and 5.2.2)
 # A legacy BIOS loads this x86 program at 0x7C00, from a CD or from the first sector of a USB stick.
