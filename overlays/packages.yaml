@@ -3,6 +3,7 @@
 common:
   python3: [usr/bin/python3.13, usr/lib/python3.13] # the agent
   age: [usr/bin/age] # encrypts backups, and decrypts updates
+  chrony: [usr/sbin/chronyd]
   python3-cheroot: # the HTTP server of nodebake-content and nodebake-metrics, and the two packages that it imports
     - usr/lib/python3/dist-packages/cheroot/*.py
     - usr/lib/python3/dist-packages/cheroot/workers/*.py
@@ -21,7 +22,6 @@ kubelet:
   iptables: [usr/sbin/xtables-nft-multi, usr/lib/*/xtables] # flanneld does not start without it, even with nftables
   nftables: [usr/sbin/nft] # kube-proxy, flanneld, the portmap plugin
 control-plane:
-  chrony: [usr/sbin/chronyd]
   python3-cryptography: # nodebake-controller parses and signs certificates
     - usr/lib/python3/dist-packages/cryptography
     - usr/lib/python3/dist-packages/_cffi_backend*

@@ -143,6 +143,7 @@ CONSOLE_TEXT = "/run/issue.d/nodebake.issue"  # agetty prints it above the login
 TYPED_ID = (
     "/run/nodebake-typed-id"  # exists while `nodebake apply` installs an adoption that the operator has confirmed
 )
+CLOCK_LOST = "/run/nodebake-clock/lost"  # the btime line of /proc/stat, if the clock has lost its time at this boot
 APPLY_LOCK = "/run/nodebake-apply.lock"
 SYSTEM_USERS = "/etc/sysusers.d/nodebake.conf"
 KERNEL_MODULES = "/etc/modules-load.d/nodebake.conf"

@@ -105,7 +105,7 @@ def complaints(text: str) -> list[str]:
 
 @every_machine
 def test_units_of_a_role(cluster: Cluster, node: Node) -> None:
-    expected = {"nodebake-warn", "nodebake-update"}
+    expected = {"nodebake-warn", "nodebake-update", "nodebake-clock", "nodebake-time"}
     if node.runs_kubelet:
         expected |= {"containerd", "nodebake-images", "kubelet", "kube-proxy"}
         if cluster.pod_network == "flannel":
@@ -113,8 +113,6 @@ def test_units_of_a_role(cluster: Cluster, node: Node) -> None:
     if node.role == "control-plane":
         expected |= {"kube-apiserver", "kube-controller-manager", "kube-scheduler", "nodebake-controller"}
         expected |= {"nodebake-audit", "nodebake-content", "nodebake-backup"}
-        if not cluster.ntp:
-            expected.add("nodebake-time")
     if node.runs_etcd:
         expected |= {"etcd", "nodebake-etcd", "nodebake-heal", "nodebake-backup"}
     if node.role == "load-balancer" or (node.role == "worker" and cluster.load_balancer == "local"):
@@ -442,6 +440,7 @@ def test_systemd_finds_nothing(cluster: Cluster, node: Node, tmp_path: Path) -> 
         *((samples.ha(), "control-plane", f"nodebake-{name}", 14) for name in ("controller", "audit")),
         (samples.ha(), "control-plane", "nodebake-etcd", 18),  # runs as root to read the key of etcd's client
         (samples.ha(), "control-plane", "nodebake-time", 22),
+        (samples.ha(), "worker", "nodebake-clock", 22),
         (samples.ha(), "worker", "api-balancer", 14),
         (samples.balanced(), "load-balancer", "api-balancer", 14),
         (samples.balanced(), "load-balancer", "api-vip", 27),

@@ -309,6 +309,7 @@ UNPROBED = {"containerd.service", "nodebake-images.service", "nodebake-controlle
     "nodebake-heal.service",
     "nodebake-update.service",
     "nodebake-time.service",
+    "nodebake-clock.service",
 }
 
 
@@ -846,6 +847,16 @@ def test_status_warns_if_a_kubelet_does_not_renew_its_certificate(
     machine = collect.gather(worker.system)
     assert [CLIENT in line for line in machine.warnings] == ([True] if warned else [])
     assert machine.healthy
+
+
+def test_status_warns_about_a_clock_that_has_lost_its_time(worker: Baked, well: Callable[..., None]) -> None:
+    well(worker)
+    for path in (paths.CLOCK_LOST, "/proc/stat"):
+        worker.system.path(path).parent.mkdir(parents=True, exist_ok=True)
+        worker.system.path(path).write_text("btime 1800000000\n")
+    assert "battery is flat" in str(collect.gather(worker.system).warnings)
+    worker.system.path("/proc/stat").write_text("btime 1800000300\n")
+    assert "battery is flat" not in str(collect.gather(worker.system).warnings)
 
 
 def test_status_reports_a_clock_that_is_behind(worker: Baked, well: Callable[..., None]) -> None:

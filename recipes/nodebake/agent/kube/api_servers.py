@@ -73,7 +73,7 @@ def clock_warnings(servers: Iterable[ApiServer], authority: Path) -> list[str]:
             warnings.append(
                 f"this machine's clock is {max(too_far.values()):.0f} s {direction} the clock of {', '.join(too_far)}. "
                 "API servers reject tokens if clocks differ by a minute. "
-                "Check the time servers on these machines: timedatectl timesync-status"
+                "Read the time client's log on these machines: journalctl -u nodebake-time -u systemd-timesyncd"
             )
     return warnings
 

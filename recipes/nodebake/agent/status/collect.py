@@ -15,6 +15,7 @@ from ..etcd import backups, uploads
 from ..etcd import client as etcd
 from ..etcd.member import removal
 from ..helpers import send_logs
+from ..helpers.serve_time import is_clock_lost
 from ..host import data_disks, generations, mirror, slots, systemd
 from ..host.identity import Machine, identity
 from ..host.mirror import Mirror
@@ -183,6 +184,11 @@ def _check_certificates(system: System, status: Status, now: datetime) -> None:
 
 
 def _check_clock(system: System, status: Status) -> None:
+    if is_clock_lost(system):
+        status.warnings.append(
+            "this machine's clock has lost its time, probably because its battery is flat. No time server has "
+            "corrected it yet. Power one on, or set the clock: sudo timedatectl set-time 'YYYY-MM-DD hh:mm:ss UTC'"
+        )
     if status.units and system.exists(paths.KUBERNETES_CA):
         servers = api_servers.listed(system.text(paths.API_SERVERS) or "")
         others = [server for server in servers if server.name != status.machine.node]

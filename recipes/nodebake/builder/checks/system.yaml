@@ -38,6 +38,6 @@ units: >-
 # Made on the machine: by the kernel, by units (StateDirectory=, RuntimeDirectory=), by the daemons themselves. The last
 # three may stay empty or are the operator's own.
 runtime: >-
-  /dev /proc /run /sys /tmp /var/lib/cloud /var/lib/containerd /var/lib/etcd /var/lib/kube-controller-manager
+  /dev /proc /run /sys /tmp /var/lib/cloud /var/lib/containerd /var/lib/etcd /var/lib/kube-controller-manager /var/lib/systemd/timesync
   /var/lib/kubelet /var/lib/nodebake /var/lib/nodebake-logs /var/lib/nodebake-time /var/log/containers /var/log/kubernetes /var/log/pods
   /etc/cni/net.d /etc/containerd/certs.d /etc/containerd/conf.d /var/lib/nodebake-blobs

@@ -492,6 +492,10 @@ class Cluster:
     def has_netplan(self) -> bool:
         return any(node.network.netplan_json for node in self.nodes)
 
+    def serves_time(self, role: Role) -> bool:
+        """Return whether the machines of this role are the time servers of the others."""
+        return role == "control-plane" and not self.ntp
+
     @property
     def has_os_image(self) -> bool:
         return self.operating_system != "none"

@@ -115,6 +115,7 @@ _UNNAMED_INPUTS: Mapping[str, Sequence[str]] = {
     CONTENT: (paths.CONTENT_CA, paths.MACHINE_CA, paths.KUBERNETES_CA, paths.API_SERVERS, paths.SIGNING_PUBLIC_KEY),
     CONTROLLER: (paths.SIGNING_PUBLIC_KEY,),
     METRICS: (paths.API_SERVERS,),
+    "nodebake-time.service": (paths.API_SERVERS,),
     "nodebake-update.service": (
         f"{paths.KUBERNETES_PKI}/*-ca.*",
         f"{paths.KUBERNETES_PKI}/*-etcd-client.*",

@@ -135,8 +135,8 @@ CHANGES = {
     ),
     "ntp": (
         {"ntp": ("192.168.10.2",)},
-        "restarts chrony, chronyd, systemd-timesyncd; stops nodebake-time",
-        "restarts systemd-timesyncd",
+        "restarts chrony, chronyd, nodebake-clock, nodebake-time, systemd-timesyncd",
+        "restarts nodebake-time, systemd-timesyncd",
     ),
 }
 
@@ -189,9 +189,9 @@ def test_only_daemons_that_run_from_a_layer_restart_with_it(machines: list[Files
     def anywhere(layer: str) -> set[str]:
         return {unit for files in machines for unit in restarted(files, with_new(files, layer))}
 
-    own = {f"nodebake-{name}" for name in ("audit", "content", "controller", "heal", "metrics", "update")}
+    own = {f"nodebake-{name}" for name in ("audit", "content", "controller", "heal", "metrics", "time", "update")}
     assert anywhere(restarts.AGENT) == own
-    assert anywhere(restarts.DEBIAN) == own | {"api-balancer", "api-vip", "network-policies", "nodebake-time"}
+    assert anywhere(restarts.DEBIAN) == own | {"api-balancer", "api-vip", "network-policies"}
 
 
 @pytest.mark.parametrize(

@@ -41,6 +41,7 @@ FILES = (
     "etc/nodebake/files",
     "opt/nodebake/current/images.json",
     "etc/nodebake/inventory.json",
+    "etc/nodebake/chrony*.conf",
     "etc/nodebake/haproxy*.cfg",
     "etc/nodebake/keepalived*.conf",
     "etc/kubernetes/admission.yaml",
