@@ -31,12 +31,12 @@ VALID = {
     f"{UNITS}/masked.service": "",
     f"{UNITS}/mnt-backups.mount": "[Mount]\nWhat=nfs.test:/a\nWhere=/mnt/backups\nType=nfs\n",
     f"{UNITS}/containerd.service.d/proxy.conf": "[Service]\nEnvironment=HTTPS_PROXY=http://a.test\n",
-    f"{UNITS}/flanneld.service.d/offload.conf": "[Service]\n"
-    "ExecStartPost=/opt/nodebake/current/bin/ethtool --offload flannel.1 tx-checksum-ip-generic off\n",
     f"{UNITS}/iscsid.service.d/nice.conf": "[Service]\nNice=1\n",
     f"{UNITS}/service.d/all.conf": "[Service]\nLimitCORE=0\n",
     f"{UNITS}/user-.slice.d/limit.conf": "[Slice]\nTasksMax=100\n",
     "/etc/udev/rules.d/a.rules": 'KERNEL=="a" GROUP="vendor", RUN+="/opt/a"\n',
+    "/etc/udev/rules.d/90-flannel.rules": 'SUBSYSTEM=="net", ACTION=="add", KERNEL=="flannel*", '
+    'RUN+="/opt/nodebake/current/bin/ethtool --offload %k tx-checksum-ip-generic off"\n',
     "/etc/sudoers.d/ops": "%ops ALL=(ALL) NOPASSWD: ALL\n",
     "/etc/ssh/sshd_config.d/ssh.conf": "Banner /etc/issue\nRSAAuthentication no\nMatch User a\n  X11Forwarding no\n",
     "/etc/ssh/sshd_config.d/command.conf": "AuthorizedKeysCommand /opt/a\n",
