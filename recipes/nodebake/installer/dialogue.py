@@ -7,7 +7,7 @@ from pathlib import Path
 
 from nodebake.installer.console import Console
 from nodebake.installer.disks import Content
-from nodebake.installer.hardware_check import Answer, HardwareCheck, Purpose, Question
+from nodebake.installer.hardware_check import IGNORE, Answer, HardwareCheck, Purpose, Question
 from nodebake.protocol.artifacts.installer_settings import Settings
 from nodebake.protocol.machine.interfaces import Interface
 
@@ -34,15 +34,18 @@ class Dialogue:
             self._console.show(text, "", seconds)
             return
         question = check.questions[0]
+        request = f"To continue now, type the name of {question.purpose.value} {question.subject}:"
         options: dict[str, Answer] = {Path(disk.path).name: disk for disk in check.disks}
         if question.purpose is Purpose.INTERFACE:
             options = {interface.name: interface for interface in check.interfaces}
         elif question.purpose is Purpose.MACHINE:
             options = {question.subject: question.subject}
+        elif question.purpose is Purpose.NETWORK:
+            options = {}
+            request = f"The installer continues when the network is corrected. Or type {IGNORE}:"
         if self._unconfirmed and self._unconfirmed not in [(question, option) for option in options.values()]:
             self._unconfirmed = None
             self._reply = ""
-        request = f"To continue now, type the name of {question.purpose.value} {question.subject}:"
         deadline = time.monotonic() + seconds
         while True:
             prompt = self._reply if self._unconfirmed else self._reply + request
@@ -58,6 +61,10 @@ class Dialogue:
         question = check.questions[0]
         is_confirmed = self._unconfirmed == (question, answer)
         self._unconfirmed = None
+        if name == IGNORE and check.is_open(Purpose.NETWORK):
+            self.answers |= {fault: name for fault in check.questions if fault.purpose is Purpose.NETWORK}
+            self._console.say("Nodebake: these faults of the network are ignored. Checking again")
+            return ""
         if answer is None:
             return "Nothing was selected: that name is not in the list.\n"
         warning = ""

@@ -16,6 +16,10 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.machine import interfaces
 from nodebake.protocol.machine.choices import Choices
 from nodebake.protocol.machine.interfaces import Interface
+from nodebake.protocol.machine.neighbours import Fault, Finding, Segment
+from nodebake.protocol.machine.netplan import AUTOMATIC_CARD
+
+IGNORE = "ignore"  # the answer to all questions about the network
 
 
 class Purpose(Enum):
@@ -23,10 +27,11 @@ class Purpose(Enum):
     INTERFACE = "the interface to use instead of"
     DATA = "the disk to use as the data disk"
     SYSTEM = "the disk for"
+    NETWORK = "the fault of the network"
 
 
 class Question(NamedTuple):
-    """A request. The subject is a machine's name, a netplan ID, a data disk's device, or a disk's role."""
+    """A request. The subject is a machine's name, a netplan ID, a data disk's device, a disk's role, or a fault."""
 
     purpose: Purpose
     subject: str
@@ -44,6 +49,7 @@ class HardwareCheck:
         questions: Their answers would solve these problems.
         targets: The disks for the operating system.
         to_erase: The data disks that first boot would not accept as empty.
+        warnings: What may be wrong, but does not stop the installation.
     """
 
     def __init__(
@@ -51,6 +57,7 @@ class HardwareCheck:
     ) -> None:
         self.problems: list[AgentError] = []
         self.questions: list[Question] = []
+        self.warnings: list[Finding] = []
         self.targets: tuple[Disk, ...] = ()
         self.to_erase: list[Disk] = []
         self.interfaces = cards
@@ -81,6 +88,24 @@ class HardwareCheck:
             self.problems = [next(iter(problems.values()))]
             self.questions = [] if self.policy.installed and not self.policy.reinstall else [question]
 
+    def check_network(self, findings: Sequence[tuple[str, Finding]], answers: Answers) -> None:
+        """Add the result of network.check()."""
+        for identifier, finding in findings:
+            question = Question(Purpose.NETWORK, finding.problem)
+            if finding.fault is Fault.NO_ANSWER:
+                self.warnings.append(finding)
+            elif question in answers:
+                self.choices = self.choices._replace(ignores_network=True)
+            else:
+                self.problems.append(refusal(finding.problem, f"{finding.remedy}. To install anyway, type {IGNORE}"))
+                if finding.fault is Fault.OTHER_INTERFACE and identifier in self._settings.network["ethernets"]:
+                    self.questions.insert(0, Question(Purpose.INTERFACE, identifier))
+                self.questions.append(question)
+
+    def is_open(self, *purposes: Purpose) -> bool:
+        """Return whether a question with one of these purposes is unanswered."""
+        return any(question.purpose in purposes for question in self.questions)
+
     def objection(self, disk: Disk) -> str:
         """Return why a disk cannot answer the first question, or an empty text."""
         if disk in self._answers.values():
@@ -96,7 +121,9 @@ class HardwareCheck:
         network = self._settings.network
         chosen = {key.subject: answer.selector for key, answer in answers.items() if isinstance(answer, Interface)}
         free = [interface for interface in self.interfaces if interface.selector not in chosen.values()]
-        chosen = interfaces.default_choice(network, free) | chosen
+        if AUTOMATIC_CARD not in chosen:
+            segment = Segment(self._settings.addresses.get(AUTOMATIC_CARD, ()), self._settings.neighbours)
+            chosen |= interfaces.default_choice(network, free, segment.is_behind)
         if reasons := interfaces.problems(network, self.interfaces, chosen):
             remedy = f"check the cables. Or correct machineNetwork {REBUILD}"
             self.problems.append(refusal(", and ".join(reasons.values()), remedy))

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-from nodebake.installer import clock, disks, encryption, firmware, hardware, passphrase, seed, writing
+from nodebake.installer import clock, disks, encryption, firmware, hardware, network, passphrase, seed, writing
 from nodebake.installer.console import Console, explain
 from nodebake.installer.dialogue import Dialogue
 from nodebake.installer.disks import Disk, Esp
@@ -87,12 +87,15 @@ def _run_steps(console: Console, *, reinstall: bool) -> None:
                 return
             plan = _verify(console, plan)
             # A slow controller or switch may have reported a further disk or link during the verification.
+            network.wait_for_links(plan.seed.settings, plan.choices)
             machine, drives = _observe()
             check = _check_hardware(machine, drives, plan.seed, dialogue.answers, reinstall=reinstall)
             if not check.problems and _plan(plan.seed, plan.drive, check) == plan:
+                for warning in check.warnings:
+                    console.say(f"  Warning: {warning}")
                 _install(console, plan)
                 return
-            console.say("  The disks or links have changed since step 1")
+            console.say("  The disks or the network have changed since step 1")
 
 
 def _wait_for_plan(console: Console, dialogue: Dialogue, mounts: ExitStack, *, reinstall: bool) -> Plan | None:
@@ -158,6 +161,9 @@ def _check_hardware(
         settings = settings._replace(rule=settings.rule._replace(wipe=False))
     check = HardwareCheck(settings, machine.interfaces, drives, answers, reinstall)
     check.check_identity(identity_problems, answers)
+    starts_other_system = check.policy.systems_to_start() and not check.targets
+    if not starts_other_system and not check.is_open(Purpose.MACHINE, Purpose.INTERFACE):
+        check.check_network(network.check(settings, machine.interfaces, check.choices), answers)
     return check
 
 
@@ -172,7 +178,7 @@ def _machine_problems(machine: Machine, verified: Seed, check: HardwareCheck) ->
     if check.policy.systems_to_start() and not check.targets and not wipe_problems:
         return problems  # an installed machine must not be asked to renew its ISO
     clock_problems = machine.clock_problems(verified) + wipe_problems
-    has_network = all(question.purpose not in (Purpose.MACHINE, Purpose.INTERFACE) for question in check.questions)
+    has_network = not check.is_open(Purpose.MACHINE, Purpose.INTERFACE, Purpose.NETWORK)
     try:
         if clock_problems and verified.settings.ntp and has_network:
             clock.start_synchronizing(verified.settings, check.choices)

@@ -43,6 +43,7 @@ class ExitCode(IntEnum):
     REFUSED_GENERATION = 102
     UNCONFIRMED_ADOPTION = 103
     UNKNOWN_FORMAT = 104
+    NETWORK_FAULT = 105
 
 
 FIRST_BOOT_REASONS = {
@@ -78,4 +79,5 @@ FIRST_BOOT_REASONS = {
     ExitCode.REFUSED_GENERATION: "a fork, an older generation, revoked credentials, or a changed fixed setting",
     ExitCode.UNCONFIRMED_ADOPTION: "the artifact was built with `after=`, and nobody has confirmed it",
     ExitCode.UNKNOWN_FORMAT: "the artifact is correctly signed, but needs a newer Nodebake",
+    ExitCode.NETWORK_FAULT: "a taken address, swapped cables, or a switch without jumbo frames",
 }

@@ -73,6 +73,7 @@ def rules(networks: Iterable[IPv4Network], addresses: Iterable[IPv4Address], sub
             update @protocols6 {{ iifname . ip6 daddr . ip6 nexthdr }}
         }}
         chain arp_requests {{
+            arp saddr ip 0.0.0.0 return comment "probes of the network check"
             arp operation request arp daddr ip != @known update @arp_targets {{ iifname . arp daddr ip }}
         }}
     }}

@@ -19,6 +19,7 @@ from tests.lab.harness.scenario import BOOT, Baker
 from tests.lab.harness.server import FAILURES, Disk, Server, server
 from tests.lab.install import installer_media
 from tests.lab.install.installer_media import NAME, REFUSALS, STARTED, Media, power_cycle, root_partition
+from tests.lab.network.trunks import OnTrunks, untagged_lab
 from tests.support.manual import runbook
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.vm]
@@ -147,6 +148,32 @@ def test_wrong_guesses_are_corrected_at_the_console(bake: Baker, tmp_path: Path)
         step = runbook.steps("choose-an-interface-or-disk")[-2].text
         [(file, lines)] = re.findall(r"`(/etc/\S+)`.*```ini (.*=)", step)
         assert {*f"{lines}{mac}".split()} <= {*machine.read(file.replace("NAME", "eno1")).split()}
+
+
+class ServerOnTrunks(OnTrunks, Server):
+    vlans = ("20=192.168.10.0/24", "30=10.30.0.0/24")
+
+
+def test_a_taken_address_stops_the_installer_until_it_is_free(bake: Baker) -> None:
+    """The other device answers only in a VLAN, on a bond."""
+    media = Media(bake, cluster="bonded")
+    media.write()
+    with untagged_lab(bake.project, "bonded") as lab:
+        lab.machine(NAME, ServerOnTrunks)
+        machine = server(lab, NAME)
+        machine.secure_boot = False
+        machine.disks.append(machine.new_disk())
+        before = [disk.last_write() for disk in machine.disks]
+        taken = [f"{machine.node.address}/32", "dev", "lab"]
+        lab.namespaces.run(["ip", "address", "add", *taken])
+        mac = lab.namespaces.run(["ip", "-brief", "link", "show", "lab"]).stdout.split()[2]
+        machine.power_on()
+        screen = " ".join(machine.expect("Or type ignore:", failures=WRITING).split())
+        assert f"the device {mac} already has this machine's address {machine.node.address}" in screen
+        assert [disk.last_write() for disk in machine.disks] == before
+        lab.namespaces.run(["ip", "address", "delete", *taken])
+        machine.expect("Warning: no answer from the gateway or the cluster (192.168.10.11) on vlan20", failures=WRITING)
+        machine.expect(STARTED, failures=REFUSALS)
 
 
 def test_an_arm64_server_is_installed_and_starts_with_secure_boot(bake: Baker) -> None:

@@ -15,7 +15,9 @@ from ipaddress import IPv4Address, IPv4Network
 _TUNSETIFF = 0x400454CA
 _IFF_TAP_NO_PI = 0x1002
 _TYPE = 12  # offset of the EtherType, or of a tag
-_SENDER = {b"\x08\x00": 26, b"\x08\x06": 28}  # EtherType of IPv4 and of ARP -> offset of the sender's address
+_ARP = b"\x08\x06"
+_ARP_TARGET = 38  # offset of the target's address
+_SENDER = {b"\x08\x00": 26, _ARP: 28}  # EtherType of IPv4 and of ARP -> offset of the sender's address
 _MAX_FRAME = 65536
 
 
@@ -25,6 +27,8 @@ def tags_for(frame: bytes, vlans: dict[int, IPv4Network]) -> list[bytes]:
     if offset is None:
         return []
     sender = IPv4Address(frame[offset : offset + 4])
+    if sender.is_unspecified and offset == _SENDER[_ARP]:  # a probe belongs to the network of its target
+        sender = IPv4Address(frame[_ARP_TARGET : _ARP_TARGET + 4])
     return [struct.pack("!HH", 0x8100, vlan) for vlan, network in vlans.items() if sender in network]
 
 

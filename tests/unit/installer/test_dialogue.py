@@ -1,4 +1,4 @@
-"""Step 1 of the installer at a real terminal. Only the hardware, the ISO and the writing are replaced."""
+"""Step 1 of the installer at a real terminal. Only the hardware, the network, the ISO and the writing are replaced."""
 
 import os
 import select
@@ -6,18 +6,20 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
-from nodebake.installer import clock, disks, hardware, main, seed
+from nodebake.installer import clock, disks, hardware, main, network, seed
 from nodebake.installer.console import Console
 from nodebake.installer.disks import Content, Disk, Esp
 from nodebake.installer.machine import Machine
 from nodebake.protocol.artifacts.installer_settings import DiskRule, Settings
 from nodebake.protocol.machine.interfaces import Interface
+from nodebake.protocol.machine.neighbours import Fault, Finding
 from tests.support.builder.cluster_files import load
 
 ISO = Disk("/dev/test-iso", 1 << 30, Content.MEDIA, label="cidata")
@@ -45,6 +47,7 @@ class Installer:
         self.disks = [EMPTY]
         self.calls = Mock()
         self.calls.verify.side_effect = lambda _, plan: plan
+        self.calls.check.return_value = []
         self._pool = pool
         self._keyboard = keyboard
         self._console = console
@@ -85,6 +88,7 @@ def installer(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Insta
             monkeypatch.setattr(main, f"_{name}", getattr(running.calls, name))
         for module, name in ((seed, "read"), (disks, "wait_for_devices"), (clock, "start_synchronizing")):
             monkeypatch.setattr(module, name, getattr(running.calls, name))
+        monkeypatch.setattr(network, "check", running.calls.check)
         monkeypatch.setattr(main, "_observe", lambda: (running.machine, [ISO, *running.disks]))
         monkeypatch.setattr(main, "mounted", lambda *_: nullcontext())
         monkeypatch.setattr(main, "_RETRY_SECONDS", 0.01)
@@ -200,6 +204,50 @@ def test_an_unattended_machine_continues_with_a_late_disk_and_link(installer: In
     assert "no interface is named" in installer.expect("serial BLANK")
     installer.machine = installer.machine._replace(interfaces=[UNPLUGGED._replace(has_link=True)])
     assert installer.plan().choices.interfaces == {"auto": "Name=enp0s5"}
+
+
+def test_each_fault_of_the_network_is_ignored_separately(installer: Installer) -> None:
+    taken = ("enp0s4", Finding(Fault.TAKEN_ADDRESS, "a printer has the address", "free it"))
+    small = ("enp0s4", Finding(Fault.SMALL_MTU, "no jumbo frames", "allow them"))
+    installer.calls.check.side_effect = chain([[taken]], repeat([taken, small]))
+    with patch.object(main, "_RETRY_SECONDS", 10):
+        installer.start()
+        assert "a printer has the address -> free it" in installer.expect("Or type ignore:", "blank")
+        installer.expect("Nothing was selected", "ignore")
+        installer.expect("are ignored")
+        screen = installer.expect("no jumbo frames", "ignore")
+        assert "printer" not in screen
+        assert installer.plan().choices.ignores_network
+
+
+def test_the_interface_that_reaches_the_site_can_be_chosen(installer: Installer) -> None:
+    swapped = [("enp0s4", Finding(Fault.OTHER_INTERFACE, "the gateway answers on enp0s5", "check the cables"))]
+    installer.machine = installer.machine._replace(interfaces=[WIRED, UNPLUGGED._replace(has_link=True)])
+    installer.calls.check.side_effect = lambda _settings, _cards, choices: [] if choices.interfaces else swapped
+    installer.start()
+    installer.expect("instead of enp0s4:", "enp0s5")
+    assert installer.plan().choices.interfaces == {"enp0s4": UNPLUGGED.selector}
+
+
+def test_an_answer_that_comes_during_the_verification_stops_the_installer(installer: Installer) -> None:
+    silent = [("enp0s4", Finding(Fault.NO_ANSWER, "nobody answers", "check the cable"))]
+    taken = [("enp0s4", Finding(Fault.TAKEN_ADDRESS, "a printer has the address", "free it"))]
+    installer.calls.check.side_effect = chain([silent], repeat(taken))
+    installer.start()
+    installer.expect("have changed since step 1")
+    installer.expect("a printer has the address")
+    assert not installer.calls.install.called
+    installer.calls.check.side_effect = repeat(silent)
+    installer.expect("Warning: nobody answers. Check the cable")
+    assert not installer.plan().choices.ignores_network
+
+
+def test_the_time_servers_are_not_asked_from_a_taken_address(installer: Installer) -> None:
+    installer.machine = installer.machine._replace(clock=0)
+    installer.calls.check.return_value = [("enp0s4", Finding(Fault.TAKEN_ADDRESS, "a printer has it", "free it"))]
+    installer.start(ntp=["10.0.0.1"])
+    installer.expect("Or type ignore:")
+    assert not installer.calls.start_synchronizing.called
 
 
 def test_data_disks_and_a_mirror_are_chosen(installer: Installer) -> None:

@@ -37,7 +37,7 @@ from . import (
     write_files,
 )
 from .artifact import Artifact, Reason
-from .checks import ancestry_check, identity_check, preflight, version_check
+from .checks import ancestry_check, identity_check, network_check, preflight, version_check
 from .filesystems import disks, etcd_space
 from .logins import accounts
 from .networking import network
@@ -354,6 +354,8 @@ def _run_preflight_checks(system: System, artifact: Artifact, reason: Reason) ->
     version_gap.check_update(system, artifact, reason)
     is_new = system.exists(paths.ETCD_DATA_OWNER) is False
     preflight.check(system, artifact, is_new=is_new, is_update=reason == Reason.UPDATE)
+    if is_new:
+        network_check.check(system, artifact.node_files)
     if reason != Reason.INSTALL:
         network.check(system, artifact)
     disks.check(system, artifact.node_files)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import logging
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 
 from nodebake.protocol import os_image, paths
 from nodebake.protocol.machine.choices import Choices
+from nodebake.protocol.machine.neighbours import Fault
 from nodebake.protocol.versions import NODEBAKE_VERSION
 
 from ..etcd import backups, uploads
@@ -34,7 +36,7 @@ from .cluster_objects import Release
 from .endpoints import Endpoint
 from .first_boot import Blocker, FirstBoot
 from .network import checks as network_checks
-from .network import site
+from .network import segments, site
 
 log = logging.getLogger(__name__)
 
@@ -106,6 +108,16 @@ class Status:
 def gather(system: System, now: datetime | None = None) -> Status:
     """Run all checks that apply to this machine."""
     now = now or datetime.now(UTC)
+    with ThreadPoolExecutor(1) as pool:
+        findings = pool.submit(segments.check, system, system)  # waits for a second, while the other checks run
+        status = _run_checks(system, now)
+    for finding in findings.result():
+        if finding.fault is not Fault.NO_ANSWER or not status.healthy:  # a healthy machine may be alone
+            status.warnings.append(str(finding))
+    return status
+
+
+def _run_checks(system: System, now: datetime) -> Status:
     unit_names = systemd.names(system)
     status = Status(identity(system), first_boot.read_progress(system))
     if not status.first_boot.installed:

@@ -20,7 +20,7 @@ from nodebake.builder.render import overlays
 from nodebake.builder.render.network import configuration
 from nodebake.builder.util import assembly, portable_yaml, quoting
 from nodebake.protocol import os_image
-from nodebake.protocol.artifacts.installer_settings import DiskRule, Settings, needed_memory_mib
+from nodebake.protocol.artifacts.installer_settings import DiskRule, Neighbours, Settings, needed_memory_mib
 from nodebake.protocol.artifacts.manifest import FILE_NAME, Manifest, ManifestKind, Part
 from nodebake.protocol.artifacts.media import ENCRYPTED_TARBALL, GRUB_VARIABLES, TARBALL
 from nodebake.protocol.artifacts.payload import VOLUME_ARCHIVE
@@ -189,7 +189,25 @@ def installer_settings(cluster: Cluster, node: Node, secrets: Secrets) -> Settin
         recovery_recipient=recovery.recipient(secrets.recovery_identity) if cluster.disk_encryption else None,
         kernel_args=node.kernel_args,
         is_worker=node.role == "worker",
+        addresses=_addresses(node),
+        neighbours=_neighbours(cluster, node),
     )
+
+
+def _addresses(node: Node) -> dict[str, list[str]]:
+    addresses = {node.network.device: list(map(str, node.interface_addresses))}
+    for extra in node.extra_networks:
+        addresses.setdefault(extra.device, []).extend(map(str, extra.addresses))
+    return addresses
+
+
+def _neighbours(cluster: Cluster, node: Node) -> Neighbours:
+    control_planes = [str(plane.address) for plane in cluster.control_planes]
+    neighbours = Neighbours(str(node.network.gateway or ""), control_planes)
+    if node.role != overlays.vip_role(cluster):
+        return neighbours
+    holders = [str(holder.address) for holder in cluster.with_role(node.role) if holder.name != node.name]
+    return neighbours._replace(virtual_ip=str(cluster.vip), holders=holders)
 
 
 @lru_cache(maxsize=8)  # the two largest documents are the same in every seed

@@ -264,7 +264,7 @@ class NetworkSettings(Section):
     interface: InterfaceName | None = Field(
         None,
         description="Interface that gets the address: a name, a pattern like e*, or a netplan device. Default: the"
-        " only one with a link",
+        " only one with a link, or with an answer from the site",
     )
     netplan: dict[str, Any] = Field(
         {}, description="Bonds, VLANs, bridges and more: the contents of netplan's network key"

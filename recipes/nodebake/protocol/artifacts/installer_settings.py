@@ -63,6 +63,20 @@ class DiskRule(NamedTuple):
         return bool(self.serial) or (self.path or "").startswith("/dev/disk/by-id/")
 
 
+class Neighbours(NamedTuple):
+    """The IP addresses that a machine expects around it. Workers are left out, so a new one changes no other ISO.
+
+    Attributes:
+        virtual_ip: Empty unless this machine can hold the virtual IP.
+        holders: The other machines that can hold the virtual IP.
+    """
+
+    gateway: str = ""
+    control_planes: Sequence[str] = ()
+    virtual_ip: str = ""
+    holders: Sequence[str] = ()
+
+
 class Settings(NamedTuple):
     """The facts that the installer needs before it opens the node tarball.
 
@@ -78,6 +92,7 @@ class Settings(NamedTuple):
         kernel_args: The operator's kernel arguments, separated by spaces.
         is_worker: After installBy, the installer ignores `wipe`, and the machine waits for admission.
         disk_gib: The least size of the disk that the rule selects.
+        addresses: netplan ID -> the machine's IPv4 addresses there, with prefix lengths. A reserved lease is included.
     """
 
     name: str
@@ -93,9 +108,11 @@ class Settings(NamedTuple):
     kernel_args: str = ""
     is_worker: bool = False
     disk_gib: int = 0
+    addresses: Mapping[str, Sequence[str]] = {}
+    neighbours: Neighbours = Neighbours()
 
     def to_json(self) -> str:
-        return json.dumps(self._asdict() | {"rule": self.rule._asdict()})
+        return json.dumps(self._asdict() | {"rule": self.rule._asdict(), "neighbours": self.neighbours._asdict()})
 
     @classmethod
     def parse(cls, text: str) -> Settings:

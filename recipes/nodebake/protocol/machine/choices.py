@@ -18,6 +18,7 @@ from ..typed_json import Reader, UnreadableRecord
 
 _DISKS = "var/lib/nodebake/chosen-disks.json"
 REPLACED = "var/lib/nodebake/replaced-hardware"  # Choices.replaced, one on each line
+IGNORE_NETWORK = "var/lib/nodebake/ignore-network"  # Choices.ignores_network
 _DROP_IN = "etc/systemd/network/10-netplan-{}.network.d/nodebake-choice.conf"
 # udev uses the first file that matches. This one follows netplan's and the operator's, and replaces 99-default.link.
 _LINK = "etc/systemd/network/98-nodebake-{}.link"
@@ -87,6 +88,7 @@ class Choices(NamedTuple):
         system_disks: Descriptions of the disks that were chosen for the operating system.
         replaced: The MAC addresses and the serial number of the hardware that this machine has replaced.
         site: The result of `nodebake address`. The installer does not choose it, so files() leaves it out.
+        ignores_network: The operator has overridden the network check, so first boot does not stop either.
     """
 
     interfaces: Mapping[str, str] = {}
@@ -94,6 +96,7 @@ class Choices(NamedTuple):
     system_disks: Sequence[str] = ()
     replaced: Sequence[str] = ()
     site: SiteAddress | None = None
+    ignores_network: bool = False
 
     @classmethod
     def read(cls, root: Path) -> Choices:
@@ -115,7 +118,10 @@ class Choices(NamedTuple):
         disks = ChosenDisks({}, ())
         with suppress(OSError, UnreadableRecord):
             disks = read_disks(root)
-        return cls(interfaces, disks.disks, disks.system_disks, replaced, site)
+        ignores_network = False
+        with suppress(OSError):
+            ignores_network = (root / IGNORE_NETWORK).exists()
+        return cls(interfaces, disks.disks, disks.system_disks, replaced, site, ignores_network)
 
     def files(self) -> dict[str, bytes]:
         """Return path below the root directory -> content, in the order in which to write them."""
@@ -125,6 +131,8 @@ class Choices(NamedTuple):
             texts[_DISKS] = json.dumps(ChosenDisks(self.disks, self.system_disks)._asdict(), indent=1)
         if self.replaced:
             texts[REPLACED] = "".join(f"{value}\n" for value in self.replaced)
+        if self.ignores_network:
+            texts[IGNORE_NETWORK] = ""
         return {path: text.encode() for path, text in texts.items()}
 
     def name_files(self, present: Sequence[Interface]) -> dict[str, str]:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import json
 import subprocess
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from nodebake.protocol.machine.netplan import AUTOMATIC_CARD, GROUPS, devices, is_on
 
-_NEGOTIATION_SECONDS = 10
+NEGOTIATION_SECONDS = 10
 _RANDOM_ADDRESS = "1"  # NET_ADDR_RANDOM in linux/netdevice.h
 
 
@@ -63,23 +63,32 @@ def scan(root: Path, *, bring_up: bool) -> list[Interface]:
     for name in down:
         _ip("link", "set", "dev", name, "addrgenmode", "none")  # no IPv6 address on an unknown network
         _ip("link", "set", "dev", name, "up")
-    for _ in range(_NEGOTIATION_SECONDS):
+    for _ in range(NEGOTIATION_SECONDS):
         if not any(link["ifname"] in down and "NO-CARRIER" in link["flags"] for link in _links(folder)):
             break
         time.sleep(1)
     return sorted(_interface(folder / link["ifname"], link) for link in _links(folder))
 
 
-def default_choice(network: Mapping[str, Any], interfaces: Sequence[Interface]) -> dict[str, str]:
-    """Return netplan ID -> selector if no interface is named, and only one is suitable. USB may lead to the BMC."""
+def default_choice(
+    network: Mapping[str, Any], interfaces: Sequence[Interface], is_right: Callable[[str], bool] = lambda _: True
+) -> dict[str, str]:
+    """Return netplan ID -> selector if no interface is named, and only one is suitable. USB may lead to the BMC.
+
+    If several interfaces have a link, `is_right` is called with each name.
+    """
     ethernets = network.get("ethernets", {})
+    if AUTOMATIC_CARD not in ethernets:
+        return {}
     matches = [settings.get("match", {"name": name}) for name, settings in ethernets.items()]
     suitable = [
         item for item in interfaces if item.has_link and not item.is_usb and not any(map(item.matches, matches))
     ]
+    if len(suitable) > 1:
+        suitable = [item for item in suitable if is_right(item.name)]
     # By name, as `interface` would, so that the machine keeps its network with a replaced adapter or mainboard.
     # Choices.name_files() keeps another kernel from changing that name.
-    return {AUTOMATIC_CARD: f"Name={suitable[0].name}"} if AUTOMATIC_CARD in ethernets and len(suitable) == 1 else {}
+    return {AUTOMATIC_CARD: f"Name={suitable[0].name}"} if len(suitable) == 1 else {}
 
 
 def problems(network: Mapping[str, Any], interfaces: Sequence[Interface], chosen: Mapping[str, str]) -> dict[str, str]:
@@ -108,7 +117,7 @@ def problems(network: Mapping[str, Any], interfaces: Sequence[Interface], chosen
         match = chosen.get(name) or " ".join(map(str, ethernets[name].get("match", {}).values()))
         expected = f"{name} ({match})" if match else name
         if not own_links and expected == AUTOMATIC_CARD:
-            reasons[name] = "no interface is named, so exactly one non-USB interface must have a link"
+            reasons[name] = "no interface is named, and it is unclear which non-USB interface leads to the cluster"
         elif not own_links:
             reasons[name] = f"the interface {expected} is missing"
         elif not is_connected:

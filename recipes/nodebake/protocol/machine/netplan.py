@@ -41,6 +41,14 @@ def stack(network: Mapping[str, Any], top: str) -> Devices:
     return reached
 
 
+def gateway(network: Mapping[str, Any]) -> str | None:
+    """Return the router of the preferred default route for IPv4."""
+    routes = [route for device in devices(network).values() for route in device.get("routes", ())]
+    routes.sort(key=lambda route: ("table" in route, int(route.get("metric", 0))))
+    routers = [str(route.get("via")) for route in routes if route.get("to") in DEFAULT_ROUTE]
+    return next((router for router in routers if "." in router), None)
+
+
 def link_settings(device: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings that a device gets when it is created."""
     return {key: value for key, value in device.items() if not _IP_SETTINGS.fullmatch(key)}

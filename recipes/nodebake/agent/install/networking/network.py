@@ -98,8 +98,8 @@ def _try(system: System, applied: str, wanted: str, *, needs_lease: bool) -> Non
     address = identity.environment(system)["NODE_IP"]
     servers = api_servers.listed(system.text(paths.API_SERVERS) or "")
     peers = [server for server in servers if server.name != own_name and _answers(server)]
-    old_gateway = _gateway(old)
-    gateway = _gateway(new)
+    old_gateway = netplan.gateway(old)
+    gateway = netplan.gateway(new)
     if gateway and gateway == old_gateway and not is_neighbour(system, gateway):
         gateway = None  # the change is not the reason
     if not peers and not gateway and _uplink(new, address) not in ({}, _uplink(old, address)):
@@ -181,14 +181,6 @@ def _uplink(network: dict[str, Any], address: str) -> netplan.Devices:
             stack = netplan.stack(network, top)
             return {name: netplan.link_settings(stack[name]) | {"mtu": None} for name in stack}
     return {}
-
-
-def _gateway(network: dict[str, Any]) -> str | None:
-    """Return the router of the preferred default route for IPv4."""
-    routes = [route for device in netplan.devices(network).values() for route in device.get("routes", ())]
-    routes.sort(key=lambda route: ("table" in route, int(route.get("metric", 0))))
-    routers = [str(route.get("via")) for route in routes if route.get("to") in netplan.DEFAULT_ROUTE]
-    return next((router for router in routers if "." in router), None)
 
 
 def _has_address(address: str) -> bool:

@@ -1,0 +1,243 @@
+"""Broken and correct server rooms from network namespaces, as the installer, first boot and status see them."""
+
+import subprocess
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from nodebake.agent.host.files import write_atomic
+from nodebake.agent.host.system import System
+from nodebake.agent.install.checks import network_check
+from nodebake.agent.status import collect
+from nodebake.builder.render import overlays
+from nodebake.builder.render.network import node_file
+from nodebake.installer import network
+from nodebake.protocol.artifacts.installer_settings import Settings
+from nodebake.protocol.errors import InstallError
+from tests.support.builder.cluster_files import load, merged
+from tests.support.needs import require, unavailable
+from tests.support.network import server_room
+from tests.support.network.namespaces import Namespace
+from tests.support.network.server_room import Verdict, settings_of
+
+pytestmark = pytest.mark.slow
+
+TEXT = """\
+apiVersion: nodebake/v1
+name: room
+machineNetwork: {subnet: 10.88.8.0/24, gateway: 10.88.8.1, interface: eno1}
+kubernetes: {virtualIP: 10.88.8.10}
+pools:
+  - {name: control, role: control-plane, count: 3, firstAddress: 10.88.8.11}
+  - {name: worker, role: worker, count: 1, firstAddress: 10.88.8.21}
+"""
+NAME = "control-2"  # has 10.88.8.12
+JUMBO = merged(TEXT, "machineNetwork: {mtu: 9000}")
+UNNAMED = TEXT.replace(", interface: eno1", "")
+MACS = {"router": "02:00:00:00:00:01", "control": "02:00:00:00:00:02", "printer": "02:00:00:00:00:03"}
+SWAPPED = {"eno1": "wrong", "eno2": "right"}
+TAKEN = f"the device {MACS['printer']} already has this machine's address 10.88.8.12"
+INSTALLS = Verdict([], [], {})
+
+
+class Room:
+    """A server and three other devices. The switch has the VLANs `right` and `wrong`."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self.switch = Namespace(stack)
+        self.switch.run("ip link add right up type bridge; ip link add wrong up type bridge")
+        self.server = Namespace(stack, self.switch)
+        self.devices = {name: Namespace(stack, self.switch) for name in MACS}
+        self.server.run("mount -t sysfs sysfs /sys")
+        self._cards: list[str] = []
+        self._ports: list[str] = []
+
+    def cable(self, cards: Mapping[str, str] = {"eno1": "right"}, **devices: list[int]) -> None:
+        """Connect the server's cards to VLANs, and give devices in the VLAN `right` the addresses 10.88.8.NUMBER."""
+        self.switch.run("".join(f"ip link delete {port};" for port in self._ports))
+        self._cards = [*cards]
+        self._ports = [*cards, *devices]
+        for card, vlan in cards.items():
+            self._connect(card, vlan, self.server, card)
+        for name, numbers in devices.items():
+            self._connect(name, "right", self.devices[name], "eth0")
+            self.devices[name].run(f"ip link set eth0 address {MACS[name]} mtu 9000")
+            self.devices[name].run("".join(f"ip address add 10.88.8.{number}/24 dev eth0;" for number in numbers))
+
+    def _connect(self, port: str, vlan: str, device: Namespace, card: str) -> None:
+        self.switch.run(f"ip link add {port} up mtu 9000 master {vlan} type veth peer name {card} netns {device.pid}")
+        device.run(f"ip link set {card} up mtu 1500")
+
+    def install(self, folder: Path, text: str = TEXT, name: str = NAME) -> Verdict:
+        return self.server.call(ask_installer, settings_of(folder, text, name), self._cards)
+
+
+def ask_installer(settings: Settings, cards: list[str]) -> Verdict:
+    with mock.patch.object(network, "start"):  # tests/lab/network/bond_cases.py runs systemd-networkd
+        return server_room.ask_installer(settings, cards)
+
+
+@pytest.fixture(scope="module")
+def room() -> Iterator[Room]:
+    require("ip")
+    if subprocess.run(["unshare", "-rn", "ip", "link", "add", "type", "veth"], capture_output=True).returncode:
+        unavailable("this test needs user namespaces and a kernel module: sudo modprobe veth")
+    with ExitStack() as stack:
+        yield Room(stack)
+
+
+@pytest.mark.parametrize(
+    "devices",
+    [{"router": [1]}, {"control": [11]}, {"router": [1], "control": [13, 10], "printer": [140, 142]}],
+    ids=["first machine", "no gateway", "a running cluster has the virtual IP"],
+)
+def test_a_correct_site_installs(room: Room, tmp_path: Path, devices: dict[str, list[int]]) -> None:
+    room.cable({"eno1": "right", "eno2": "right"}, **devices)
+    assert room.install(tmp_path) == INSTALLS
+
+
+@pytest.mark.parametrize("setting", ["{}", "{netplan: {ethernets: {eno1: {dhcp4: true}}}}"], ids=["static", "DHCP"])
+def test_a_taken_address_stops(room: Room, tmp_path: Path, setting: str) -> None:
+    room.cable(printer=[12])
+    [stop] = room.install(tmp_path, merged(TEXT, f"machineNetwork: {setting}")).stops
+    assert TAKEN in stop
+
+
+def test_the_router_itself_can_have_taken_the_address(room: Room, tmp_path: Path) -> None:
+    room.cable(router=[1, 12])
+    [stop] = room.install(tmp_path).stops
+    assert f"{MACS['router']} already has" in stop
+
+
+def test_a_taken_address_in_an_extra_network_stops(room: Room, tmp_path: Path) -> None:
+    extra = "extraNetworks: [{subnet: 10.9.0.0/24, firstAddress: 10.9.0.21, interface: eno2}]"
+    room.cable({"eno1": "wrong", "eno2": "right"}, printer=[])
+    room.devices["printer"].run("ip address add 10.9.0.21/24 dev eth0")
+    [stop] = room.install(tmp_path, TEXT.replace("count: 1", f"count: 1, {extra}"), "worker-1").stops
+    assert "this machine's address 10.9.0.21" in stop
+
+
+def test_a_taken_virtual_ip_stops_the_machines_that_would_hold_it(room: Room, tmp_path: Path) -> None:
+    room.cable(router=[1], control=[11], printer=[10])
+    [stop] = room.install(tmp_path).stops
+    assert f"the device {MACS['printer']} has the virtual IP 10.88.8.10" in stop
+    assert room.install(tmp_path, name="worker-1") == INSTALLS
+
+
+def test_swapped_cables_stop(room: Room, tmp_path: Path) -> None:
+    room.cable(SWAPPED, router=[1])
+    [stop] = room.install(tmp_path).stops
+    assert "answers on eno2, but not on eno1" in stop
+
+
+def test_a_wrong_vlan_only_warns(room: Room, tmp_path: Path) -> None:
+    room.cable({"eno1": "wrong"}, router=[1], control=[11])
+    stops, [warning], _ = room.install(tmp_path)
+    assert not stops and "no answer from the gateway or the cluster (10.88.8.1, 10.88.8.11, 10.88.8.13)" in warning
+
+
+def test_a_switch_without_jumbo_frames_stops(room: Room, tmp_path: Path) -> None:
+    room.cable(router=[1], control=[11])
+    room.server.run("ip link set eno1 mtu 9000")
+    room.switch.run("ip link set router mtu 1500")
+    assert room.install(tmp_path, JUMBO) == INSTALLS
+    room.switch.run("ip link set control mtu 1500")
+    [stop] = room.install(tmp_path, JUMBO).stops
+    assert "packets of 1500 bytes reach 10.88.8.11, but packets of 9000 bytes do not" in stop
+    room.switch.run("ip link set control mtu 1000")  # as if padded probes were dropped
+    assert room.install(tmp_path, JUMBO) == INSTALLS
+
+
+@pytest.mark.parametrize("devices", [{"router": [1]}, {"control": [13]}])
+def test_the_cable_that_leads_to_the_site_is_chosen(room: Room, tmp_path: Path, devices: dict[str, list[int]]) -> None:
+    room.cable(SWAPPED, **devices)
+    assert room.install(tmp_path, UNNAMED) == Verdict([], [], {"auto": "Name=eno2"})
+
+
+@pytest.mark.parametrize("vlan", ["right", "wrong"])
+def test_equal_cables_are_left_to_the_operator(room: Room, tmp_path: Path, vlan: str) -> None:
+    room.cable({"eno1": vlan, "eno2": vlan}, router=[1])
+    [stop] = room.install(tmp_path, UNNAMED).stops
+    assert "no interface is named" in stop
+
+
+def test_a_port_that_spanning_tree_blocks_does_not_stop(room: Room, tmp_path: Path) -> None:
+    room.cable(router=[1], printer=[12])
+    room.switch.run("bridge link set dev eno1 state 0")
+    assert not room.install(tmp_path).stops
+    room.switch.run("bridge link set dev eno1 state 3")
+    assert TAKEN in room.install(tmp_path).stops[0]
+
+
+def test_a_router_with_proxy_arp_proves_nothing(room: Room, tmp_path: Path) -> None:
+    room.cable({"eno1": "right", "eno2": "wrong"}, router=[1], control=[11], printer=[])
+    for half in (0, 128):  # Linux's own proxy_arp ignores probes, but other routers answer them
+        room.devices["router"].run(f"ip route add local 10.88.8.{half}/25 dev eth0")
+    assert room.install(tmp_path) == INSTALLS
+    room.devices["printer"].run("ip address add 10.88.8.12/24 dev eth0")
+    [stop] = room.install(tmp_path).stops
+    assert TAKEN in stop
+    room.switch.run("ip link set router master wrong; ip link set printer nomaster")
+    assert room.install(tmp_path, UNNAMED).interfaces == {"auto": "Name=eno1"}
+
+
+def test_a_new_worker_changes_no_other_machine(tmp_path: Path) -> None:
+    for name in (NAME, "worker-1"):
+        before = settings_of(tmp_path, TEXT, name)
+        after = settings_of(tmp_path, TEXT.replace("count: 1", "count: 2"), name)
+        assert (after.addresses, after.neighbours) == (before.addresses, before.neighbours)
+
+
+@pytest.fixture
+def system(tmp_path: Path) -> System:
+    """Return the files of the machine."""
+    cluster = load(tmp_path, TEXT)
+    node = cluster.node(NAME)
+    files = [*overlays.node_files(cluster, node, generated="a", install_by="b"), node_file(cluster, node)]
+    system = System(tmp_path / "root")
+    for file in (*files, *overlays.settings(cluster, node.role, {"pause": "any"})):
+        write_atomic(system.path(file.path), file.data or b"")
+    return system
+
+
+def first_boot(system: System) -> tuple[int, str]:
+    try:
+        network_check.check(system, system)
+    except InstallError as error:
+        return error.exit_code, f"{error.problem}\n{error.remedy}"
+    return 0, ""
+
+
+def status(system: System, problems: list[str]) -> str:
+    state = collect.Status(mock.Mock(), mock.Mock(), problems=problems)
+    with mock.patch.object(collect, "_run_checks", return_value=state):
+        return "\n".join(collect.gather(system).warnings)
+
+
+@pytest.mark.parametrize(("number", "problem"), [(12, TAKEN), (10, "has the virtual IP 10.88.8.10")])
+def test_first_boot_stops_and_status_warns(room: Room, system: System, number: int, problem: str) -> None:
+    room.cable(router=[1], printer=[number])
+    room.server.run("ip address add 10.88.8.12/24 dev eno1")
+    code, message = room.server.call(first_boot, system)
+    assert code == 105 and problem in message
+    write_atomic(system.path(message.partition("sudo touch ")[2]), "")
+    assert room.server.call(first_boot, system) == (0, "")
+    assert problem in room.server.call(status, system, [])
+
+
+def test_the_answers_of_the_machine_and_of_its_cluster_are_no_conflict(room: Room, system: System) -> None:
+    room.cable({"eno1": "right", "eno2": "right"}, control=[11, 10])
+    room.server.run("ip address add 10.88.8.12/24 dev eno1")
+    assert room.server.call(first_boot, system) == (0, "")
+    assert room.server.call(status, system, []) == ""
+
+
+def test_status_names_silence_only_if_the_machine_has_a_problem(room: Room, system: System) -> None:
+    room.cable()
+    room.server.run("ip address add 10.88.8.12/24 dev eno1")
+    assert room.server.call(first_boot, system) == (0, "")
+    assert room.server.call(status, system, []) == ""
+    assert "check the cable and the VLAN" in room.server.call(status, system, ["etcd waits"])
