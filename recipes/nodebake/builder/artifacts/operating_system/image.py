@@ -1,6 +1,7 @@
 """Obtain the operating system image. It depends on no cluster, and is built once for each set of packages."""
 
 import hashlib
+import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -98,21 +99,7 @@ def obtain(cluster: Cluster, arch: Arch, host: BuildHost) -> OsImage:
     entry = LockEntry(host, SECTION, key)
     built: dict[str, Any] | None = entry.verified()
     if built is None or not all(map(host.cache.find, built["files"].values())):
-        with (
-            packages.unpacked(TOOLS, "whole", native_arch() or arch, cluster, host) as tools,
-            host.cache.temporary_folder() as folder,
-            host.progress.step(f"build the operating system ({arch})", 3, "steps") as advance,
-        ):
-            try:
-                version = _build(definition, debs, key, folder.resolve(), Tools(tools, MTIME), advance)
-            except tree.UnusablePackage as error:
-                error.where = locations.parse(cluster.file).place("operatingSystem", "extraPackages", key=True)
-                raise
-            _check_size(folder, cluster)
-            digests = {name: hash_file(folder / name) for name in (*os_image.SLOT_FILES, EFI_IMAGE)}
-            for name, sha256 in digests.items():
-                host.cache.add(folder / name, sha256)
-        built = {"version": version, "files": digests}
+        built = _find_or_build(definition, debs, key, cluster, arch, host)
         entry.confirm(built, "the image that was built from Debian's packages")
     if cluster.extra_packages or debs.extra:
         _warn(definition, debs, cluster, host)
@@ -202,6 +189,35 @@ def _warn(definition: Definition, debs: _Packages, cluster: Cluster, host: Build
 
 def _names(debs: Sequence[Fetched]) -> set[str]:
     return {deb.origin.component for deb in debs}
+
+
+def _find_or_build(
+    definition: Definition, debs: _Packages, key: str, cluster: Cluster, arch: Arch, host: BuildHost
+) -> dict[str, Any]:
+    """Return the lock file's entry for an image in the cache. Another site of this user may have built that image."""
+    tool_packages = packages.obtain(TOOLS, native_arch() or arch, cluster, host)
+    inputs = [SECTION, key, [deb.sha256 for deb in tool_packages]]
+    if record := host.cache.find_derived(inputs):
+        built: dict[str, Any] = json.loads(record.read_bytes())
+        if all(map(host.cache.find, built["files"].values())):
+            return built
+    with (
+        packages.unpacked(TOOLS, "whole", native_arch() or arch, cluster, host) as tools,
+        host.cache.temporary_folder() as folder,
+        host.progress.step(f"build the operating system ({arch})", 3, "steps") as advance,
+    ):
+        try:
+            version = _build(definition, debs, key, folder.resolve(), Tools(tools, MTIME), advance)
+        except tree.UnusablePackage as error:
+            error.where = locations.parse(cluster.file).place("operatingSystem", "extraPackages", key=True)
+            raise
+        _check_size(folder, cluster)
+        digests = {name: hash_file(folder / name) for name in (*os_image.SLOT_FILES, EFI_IMAGE)}
+        for name, sha256 in digests.items():
+            host.cache.add(folder / name, sha256)
+    built = {"version": version, "files": digests}
+    host.cache.note_derived(inputs, host.cache.store([json.dumps(built).encode()]).name)
+    return built
 
 
 def _build(definition: Definition, debs: _Packages, key: str, folder: Path, tools: Tools, advance: Advance) -> str:
