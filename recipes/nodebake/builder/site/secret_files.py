@@ -5,6 +5,7 @@ import shlex
 import shutil
 import subprocess
 import tempfile
+from collections.abc import Iterable
 from functools import cache
 from pathlib import Path
 
@@ -42,11 +43,12 @@ def warnings(build: Build, *, may_download: bool = False) -> list[BakeWarning]:
         return _without_git(build, files, own_kinds)
     tracked = _tracked_files(build.cluster.file.resolve().parent)
     found = list(tracked_keys.warnings(build, tracked - {path.resolve() for path in files}))
+    codes = _check_ignore((path.resolve() for path in files if path.is_file()), build)
     for path, content in files.items():
         if path.resolve() in tracked:
             problem = f"git tracks {path}, which contains {content}. If it was committed, replace the secret"
             remedy = "Remove the file from the repository with `git rm --cached`, add it to .gitignore"
-        elif path.is_file() and would_be_committed(path.resolve(), build):
+        elif codes.get(path.resolve()) == _NOT_IGNORED:
             problem = f"git does not ignore {path}, which contains {content}, so the next commit would publish it"
             remedy = "Add the file to .gitignore"
         else:
@@ -64,7 +66,7 @@ def _ignored_in_charts(build: Build, files: dict[Path, str]) -> list[BakeWarning
     found = []
     for path, content in files.items():
         is_chart_in_git = any(would_be_committed(top / "Chart.yaml", build) for top in path.parents if top in folders)
-        if is_chart_in_git and _check_ignore(path.resolve(), build) == _IGNORED:
+        if is_chart_in_git and _is_ignored(path.resolve(), build):
             text = (
                 f"git ignores {path}, which contains {content}, so a clone would build the chart without it. "
                 "Move the secret to a valuesFile or to extraObjects, whose files the secret store keeps"
@@ -90,13 +92,14 @@ def missing_in_clones(build: Build, stored: frozenset[str]) -> list[NamedFile]:
     # The search can miss a secret with an unusual key.
     values = {path for chart in cluster.helm_charts for path in chart.values_files}
     secrets |= values if is_in_git else set(written_secrets.in_values(build, may_download=False))
+    codes = _check_ignore((file.path.resolve() for file in files), build)
 
     def is_missing(file: NamedFile) -> bool:
         if file.path.resolve() in tracked and not isinstance(file.path, StoredPath):
             return False
         if file.name in stored:
             return True
-        code = _check_ignore(file.path.resolve(), build)
+        code = codes[file.path.resolve()]
         return code != _NOT_IGNORED if file.path in secrets else code == _IGNORED and is_in_git
 
     return list(filter(is_missing, files))
@@ -135,7 +138,7 @@ def ignores_store(build: Build) -> bool:
     file = (build.store_dir / ENCRYPTED).resolve()
     if not (build.has_store_in_site and file.exists()):
         return False
-    return _check_ignore(file, build) == _IGNORED
+    return _is_ignored(file, build)
 
 
 def _ignored_store(build: Build) -> list[BakeWarning]:
@@ -190,24 +193,43 @@ def _tracked_files(folder: Path) -> set[Path]:
 
 def would_be_committed(file: Path, build: Build) -> bool:
     """Return whether `git add` would take a file, which need not exist. The path must have its links resolved."""
-    return _check_ignore(file, build) == _NOT_IGNORED
+    return _check_ignore([file], build)[file] == _NOT_IGNORED
 
 
-def _check_ignore(file: Path, build: Build) -> int:
-    """Return the exit code of `git check-ignore`. A tracked file is never ignored."""
+def _is_ignored(file: Path, build: Build) -> bool:
+    return _check_ignore([file], build)[file] == _IGNORED
+
+
+def _check_ignore(files: Iterable[Path], build: Build) -> dict[Path, int]:
+    """Return the exit code that `git check-ignore` has for each file. A tracked file is never ignored."""
+    codes = dict.fromkeys(files, _NO_REPOSITORY)
     if not shutil.which("git"):
-        return _NO_REPOSITORY
+        return codes
     site = build.cluster.file.resolve().parent
     # Beside the file, git could find a supplier's repository, whose configuration names commands to run.
-    code = _git(site, "check-ignore", str(file)).returncode
+    codes |= _ask_git(site, list(codes))
     top = site if (site / ".gitignore").exists() else (build.cluster.base_file or build.cluster.file).resolve().parent
-    if code == _NO_REPOSITORY and file.is_relative_to(top) and (top / ".gitignore").exists():
+    unanswered = [file for file, code in codes.items() if code == _NO_REPOSITORY and file.is_relative_to(top)]
+    if unanswered and (top / ".gitignore").exists():
         # A new site becomes a repository later. Until then, git needs an empty repository to read the site's rules.
         with tempfile.TemporaryDirectory() as repository:
             _git(top, "init", "--bare", repository)
-            code = _git(top, f"--git-dir={repository}", "--work-tree=.", "check-ignore", str(file)).returncode
-    return code
+            codes |= _ask_git(top, unanswered, f"--git-dir={repository}", "--work-tree=.")
+    return codes
 
 
-def _git(folder: Path, *words: str) -> subprocess.CompletedProcess[bytes]:
-    return subprocess.run(["git", *words], cwd=folder, capture_output=True, check=False)
+def _ask_git(folder: Path, files: list[Path], *options: str) -> dict[Path, int]:
+    """Return the codes of the files in the repository. git stops at any other file, and then gets the rest again."""
+    codes = {}
+    while files:
+        names = b"\0".join(map(os.fsencode, files))
+        result = _git(folder, *options, "check-ignore", "--stdin", "-z", "--verbose", "--non-matching", stdin=names)
+        patterns = result.stdout.split(b"\0")[2::4]  # an answer has a source, its line, the pattern and the file
+        for file, pattern in zip(files, patterns, strict=False):
+            codes[file] = _IGNORED if pattern and not pattern.startswith(b"!") else _NOT_IGNORED
+        files = files[len(patterns) + 1 :]
+    return codes
+
+
+def _git(folder: Path, *words: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+    return subprocess.run(["git", *words], cwd=folder, input=stdin, capture_output=True, check=False)

@@ -151,8 +151,9 @@ def _outdated(build: Build) -> Iterator[BakeError]:
 
 def _lost(build: Build) -> Iterator[BakeError]:
     """Yield an error for each stored manifest whose directory was renamed or removed, or has another namespace."""
+    kept = _kept(build)
     for name, file in _stored(build).items():
-        if name in _kept(build) or _word(name) in build.host.accepted:
+        if name in kept or _word(name) in build.host.accepted:
             continue
         if _is_missing_from_directory(build, name, file) and not _has_moved(build, file):
             yield BakeError(

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -21,20 +22,23 @@ _MAY_HAVE_SECRET: Final = re.compile(r"kind\W+Secret\b")  # loading all manifest
 
 def in_manifests(build: Build) -> dict[Path, str]:
     """Return path -> description of the secret, for the files of extraObjects."""
-    files = {}
-    for file in build.cluster.extra_objects:
-        text = _read(file.path)
-        if finding := next(literal_secrets.in_yaml(text), None):
-            files[file.path] = _describe(finding)
-        with suppress(BakeError):  # the check of the objects reports the mistake
-            # Git gets the file as it is, with the tokens of an export that the cluster does not get.
-            manifests, _ = kubeyaml.read(file.path) if _MAY_HAVE_SECRET.search(text) else ([], [])
-            operator_objects.check_shapes(manifests)
-            for item in (manifest.content for manifest in manifests):
-                values = [*kinds.values_at(item, ["data"]), *kinds.values_at(item, ["stringData"])]
-                if kinds.group_kind(item) == ("", "Secret") and any(values):
-                    files[file.path] = f"the values of the {kinds.title(item)}"
-    return files
+    paths = (file.path for file in build.cluster.extra_objects)
+    return {path: secret for path in paths if (secret := _in_manifest(path, _read(path)))}
+
+
+@cache  # a build asks several times
+def _in_manifest(path: Path, text: str) -> str:
+    finding = next(literal_secrets.in_yaml(text), None)
+    secret = _describe(finding) if finding else ""
+    with suppress(BakeError):  # the check of the objects reports the mistake
+        # Git gets the file as it is, with the tokens of an export that the cluster does not get.
+        manifests, _ = kubeyaml.read(path) if _MAY_HAVE_SECRET.search(text) else ([], [])
+        operator_objects.check_shapes(manifests)
+        for item in (manifest.content for manifest in manifests):
+            values = [*kinds.values_at(item, ["data"]), *kinds.values_at(item, ["stringData"])]
+            if kinds.group_kind(item) == ("", "Secret") and any(values):
+                secret = f"the values of the {kinds.title(item)}"
+    return secret
 
 
 def in_values(build: Build, *, may_download: bool) -> dict[Path, str]:

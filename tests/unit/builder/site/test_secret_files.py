@@ -1,9 +1,11 @@
 """No secret gets into the operator's repository, or into the log of a pipeline."""
 
+import json
 import os
 import subprocess
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pyrage
 import pytest
@@ -260,3 +262,25 @@ def test_a_strict_umask_makes_no_private_file_public(host: Host, umask: int, mod
 
 def test_an_earlier_state_needs_no_permissions_because_nobody_can_edit_it(host: Host) -> None:
     assert validation.load(machine_file(host, "password=hunter2\n", 0o644), now=NOW, is_earlier=True)
+
+
+@pytest.mark.parametrize("is_repository", [False, True])
+def test_each_of_many_files_gets_its_own_answer_from_git(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_repository: bool
+) -> None:
+    """git stops at a file outside the repository, and also names the rule that takes a file back."""
+    host = Host(tmp_path / "site")
+    host.root.mkdir()
+    if is_repository:
+        subprocess.run(["git", "init", "--quiet", host.root], check=True)
+    ignored = [f"{number}.secret" for number in range(20)]
+    names = ["a.secret", "first", "../outside", "taken-back.secret", "!b", *ignored, "last"]
+    for number, name in enumerate(names):
+        host.file(name, f"{{apiVersion: v1, kind: Secret, metadata: {{name: a{number}}}, data: {{a: Yg==}}}}\n")
+    host.file(".gitignore", "*.secret\n!taken-back.secret\n\\!b\n")
+    build = host.create_build(host.file("ha.yaml", f"{FILE}extraObjects: {json.dumps(names)}\n"))
+    git = Mock(wraps=secret_files._git)
+    monkeypatch.setattr(secret_files, "_git", git)
+
+    assert [warning.subject for warning in secret_files.warnings(build)] == ["first", "taken-back.secret", "last"]
+    assert git.call_count < len(ignored) or not is_repository

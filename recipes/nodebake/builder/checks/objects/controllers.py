@@ -80,13 +80,14 @@ def accounts_that_may(
     """
     names = {"cluster-admin", *(("admin", "edit") if resource in _EDITABLE else ())}
     roles = [item for item in contents if item["kind"] in ("ClusterRole", "Role")]
+    aggregating = [role for role in roles if "aggregationRule" in role]
     for role in roles:
         for rule in kinds.values_at(role, ["rules"]):
             if group is not None and not {"*", group} & kinds.texts_at(rule, "apiGroups"):
                 continue
             if {"*", resource} & kinds.texts_at(rule, "resources") and {"*", *verbs} & kinds.texts_at(rule, "verbs"):
                 names.add(role["metadata"]["name"])
-                names.update(other["metadata"]["name"] for other in roles if _aggregates(other, role))
+                names.update(other["metadata"]["name"] for other in aggregating if _aggregates(other, role))
     return {
         (str(subject.get("namespace") or kinds.namespace(binding)), str(subject.get("name")))
         for binding in contents
