@@ -42,10 +42,10 @@ def warnings(build: Build, *, may_download: bool = False) -> list[BakeWarning]:
     if not shutil.which("git"):
         return _without_git(build, files, own_kinds)
     tracked = _tracked_files(build.cluster.file.resolve().parent)
-    found = list(tracked_keys.warnings(build, tracked - {path.resolve() for path in files}))
+    found = list(tracked_keys.warnings(build, tracked - {str(path.resolve()) for path in files}))
     codes = _check_ignore((path.resolve() for path in files if path.is_file()), build)
     for path, content in files.items():
-        if path.resolve() in tracked:
+        if str(path.resolve()) in tracked:
             problem = f"git tracks {path}, which contains {content}. If it was committed, replace the secret"
             remedy = "Remove the file from the repository with `git rm --cached`, add it to .gitignore"
         elif codes.get(path.resolve()) == _NOT_IGNORED:
@@ -95,7 +95,7 @@ def missing_in_clones(build: Build, stored: frozenset[str]) -> list[NamedFile]:
     codes = _check_ignore((file.path.resolve() for file in files), build)
 
     def is_missing(file: NamedFile) -> bool:
-        if file.path.resolve() in tracked and not isinstance(file.path, StoredPath):
+        if str(file.path.resolve()) in tracked and not isinstance(file.path, StoredPath):
             return False
         if file.name in stored:
             return True
@@ -184,11 +184,12 @@ def _secret_files(build: Build) -> dict[Path, str]:
     return {path: content for path, content in files.items() if path}
 
 
-def _tracked_files(folder: Path) -> set[Path]:
+def _tracked_files(folder: Path) -> set[str]:
     """Return the files in the index of the repository that contains a directory. Return none outside a repository."""
     up = os.fsdecode(_git(folder, "rev-parse", "--show-cdup").stdout).strip()
     top = (folder / up).resolve()
-    return {top / os.fsdecode(name) for name in _git(top, "ls-files", "-z").stdout.split(b"\0") if name}
+    prefix = f"{top}/".replace("//", "/")  # the repository may be at the root
+    return {prefix + name for name in os.fsdecode(_git(top, "ls-files", "-z").stdout).split("\0") if name}
 
 
 def would_be_committed(file: Path, build: Build) -> bool:
