@@ -348,6 +348,8 @@ Files in `build/` are changed:
   - unit/builder/artifacts/test_layers.py::test_a_damaged_layer_is_packed_again
   - unit/builder/artifacts/test_layers.py::test_a_forged_note_does_not_select_another_layer
   - unit/builder/artifacts/test_layers.py::test_a_replaced_program_does_not_select_its_cached_layer
+  - unit/builder/artifacts/test_shared_os_image.py::test_only_an_intact_image_of_this_user_with_the_same_inputs_is_shared
+  - integration/applications/test_kept_checks.py::test_other_permissions_programs_code_or_keys_check_again
   - integration/builder/test_dodo.py::test_a_changed_payload_is_not_used_for_machines
   - integration/builder/test_handover.py::test_a_file_that_was_changed_after_its_build_is_not_signed
   - integration/builder/test_handover.py::test_a_receipt_for_other_inputs_is_not_accepted

@@ -22,9 +22,11 @@ from tests.bench import (
     models,
     plugin,
     pulls,
+    repeats,
     restore,
     rollout,
     scale,
+    site_files,
     sites,
     stopwatch,
     updates,
@@ -46,6 +48,7 @@ BENCHMARKS = {
     "bundles": (bundles, None),
     "sites": (sites, "sites"),
     "loop": (loop, "rounds"),
+    "repeats": (repeats, "rounds"),
     "models": (models, "rounds"),
     "updates": (updates, "rounds"),
     "rollout": (rollout, "machines"),
@@ -56,7 +59,7 @@ BENCHMARKS = {
     "volumes": (volumes, None),
 }
 # These time what users type. Their main() takes the names of commands, and sizes.
-TYPED_COMMANDS = {"commands": commands, "lab-commands": lab_commands, "plugin": plugin}
+TYPED_COMMANDS = {"commands": commands, "lab-commands": lab_commands, "plugin": plugin, "site-files": site_files}
 
 
 def main() -> None:

@@ -4,6 +4,7 @@ import hashlib
 import re
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 from nodebake.builder.addons import HELM
@@ -11,7 +12,6 @@ from nodebake.builder.artifacts.operating_system import image as system_image
 from nodebake.builder.checks import advisories
 from nodebake.builder.checks.machine_files import added, containerd
 from nodebake.builder.checks.objects import named_images
-from nodebake.builder.checks.trial_install.notes import Notes
 from nodebake.builder.formats import split
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.site import secret_files
@@ -23,6 +23,7 @@ from nodebake.builder.sources.debian.versions import security_status
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.tasks import debian_versions, stops
+from nodebake.builder.tasks.kept_checks import recall_or_examine
 from nodebake.builder.tasks.steps.charts import needed_programs, obtain_and_check
 from nodebake.builder.tasks.steps.settings import FilesCheck, native_programs
 from nodebake.builder.tasks.steps.sources import Binaries
@@ -128,7 +129,7 @@ def _downloads(build: Build) -> Iterator[Path]:
             files += binaries.obtain(components_of(cluster)[name], native, host)
     if added.samples(cluster):
         FilesCheck(build).run(None)
-    chart_images = obtain_and_check(build, {}, Notes()).images if needed_programs(cluster) else {}
+    chart_images = obtain_and_check(build, partial(recall_or_examine, build)).images if needed_programs(cluster) else {}
     if cluster.helm_charts:
         yield native_programs(build, [HELM])[HELM]
         yield from (charts.obtain(chart, host) for chart in cluster.helm_charts if not chart.file)

@@ -21,7 +21,8 @@ from nodebake.builder.sources.components import components_of, used_components
 from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.tasks import stops
-from nodebake.builder.tasks.steps.charts import examine, needed_programs, obtain_materials
+from nodebake.builder.tasks.kept_checks import recall_or_examine
+from nodebake.builder.tasks.steps.charts import needed_programs, obtain_materials
 from nodebake.builder.tasks.steps.settings import native_programs
 from nodebake.builder.util.errors import BakeError, BakeErrors, printable, single_errors
 from nodebake.builder.util.progress import warning_line
@@ -74,7 +75,7 @@ def _objects(build: Build, programs: Programs) -> Sequence[BakeWarning]:
         helm.values(chart)  # checks the syntax and the limits, also if Helm is missing
     names = _inputs_of_objects(build)
     if names and programs.keys() >= set(names):
-        return examine(build, obtain_materials(build, programs)).warnings
+        return recall_or_examine(build, obtain_materials(build, programs)).warnings
     return () if cluster.helm_charts else prerequisites.check(cluster)
 
 

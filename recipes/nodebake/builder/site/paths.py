@@ -38,6 +38,11 @@ class Paths:
         """The encrypted results of the last check of objects and charts."""
         return self.folder / "charts" / "notes"
 
+    @property
+    def kept_checks(self) -> Path:
+        """The same for `doit validate` and `doit export`, which do not create the cluster's folder."""
+        return self.folder.with_name(f"{self.folder.name}.checks")
+
     def served_blob(self, digest: str) -> Path:
         """A blob for the operator's payload server."""
         return self.folder / "payloads" / digest
@@ -156,6 +161,7 @@ class Paths:
         others = (
             self.folder / RECORD,
             self.check_notes,
+            self.kept_checks,
             *self.folder.glob("*.conf"),
             *self.folder.glob("boot-*/*"),
             *self.folder.glob("os/*"),

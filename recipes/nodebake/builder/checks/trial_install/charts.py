@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from nodebake.builder import addons
 from nodebake.builder.artifacts.node import any_images
@@ -84,6 +84,13 @@ class Examination(NamedTuple):
     warnings: list[BakeWarning]
     crds: Mapping[str, Sequence[Object]] = {}
     controllers: Sequence[str] = ()
+
+    @classmethod
+    def from_json(cls, row: Sequence[Any]) -> Examination:
+        """Return the result that json.dumps() has written as a list."""
+        releases, warnings, *others = row
+        images = {title: [NamedImage(*image) for image in rows] for title, rows in releases.items()}
+        return cls(images, list(map(BakeWarning.from_json, warnings)), *others)
 
     def describe_images(self) -> str:
         lines = []

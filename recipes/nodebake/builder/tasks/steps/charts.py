@@ -1,7 +1,7 @@
 """The step that downloads helmCharts, and checks them and extraObjects with the real programs."""
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -57,9 +57,10 @@ class Charts(ClusterStep):
         kept = last_build.read(build).forms
         generations = history.with_base(build, build.ownership.history())
         notes = Notes()
-        notes_key = bytes.fromhex(inputs.keyed_digest(build, {"notes": build.code, **_inputs_of_server(build)}))
+        notes_key = bytes.fromhex(inputs.keyed_digest(build, {"notes": build.code, **inputs_of_server(build)}))
         notes.read(build.paths.check_notes, notes_key)
-        examination = obtain_and_check(build, earlier_forms.first_and_last(kept, generations), notes)
+        previous = earlier_forms.first_and_last(kept, generations)
+        examination = obtain_and_check(build, lambda new: examine(build, new._replace(previous=previous, notes=notes)))
         notes.write(build.paths.check_notes, notes_key)
         for warning in earlier_forms.warnings(kept, generations):
             build.host.progress.warn(warning)
@@ -75,7 +76,7 @@ def _inputs_of_checks(build: Build) -> Mapping[str, object]:
     files = [file for path in archive_images.paths_of(cluster) for file in archive_images.files_of(path)]
     images = [*cluster.images, *map(stamp, files), *(origin.name for _, origin in cluster.image_origins)]
     return {
-        **_inputs_of_server(build),
+        **inputs_of_server(build),
         "add-ons": [addons.unused_components(cluster), cluster.service_addresses, cluster.monitoring_namespace],
         "effects": [cluster.pod_network, cluster.storage_classes, cluster.has_os_image, cluster.pulled_registries],
         "backup": cluster.backup_target is not None,
@@ -88,7 +89,8 @@ def _inputs_of_checks(build: Build) -> Mapping[str, object]:
     }
 
 
-def _inputs_of_server(build: Build) -> Mapping[str, object]:
+def inputs_of_server(build: Build) -> Mapping[str, object]:
+    """Return what the temporary API server depends on. Notes are valid only for the same server."""
     cluster = build.cluster
     flags = [flag for flag in cluster.settings.api_server if flag[0] in api_server.CLUSTER_FLAGS.split()]
     return {
@@ -105,15 +107,16 @@ def needed_programs(cluster: Cluster) -> list[str]:
     return [*api_server.PROGRAMS] if cluster.extra_objects else []
 
 
-def obtain_and_check(build: Build, previous: helm.Forms, notes: Notes) -> chart_checks.Examination:
-    """Obtain the programs, run examine(), and report its warnings."""
+def obtain_and_check(
+    build: Build, check: Callable[[chart_checks.Materials], chart_checks.Examination]
+) -> chart_checks.Examination:
+    """Obtain the programs and charts, pass them to a caller of examine(), and report its warnings."""
     if native_arch() is None and not build.cluster.helm_charts:
         text = "cannot check extraObjects: this host cannot run kube-apiserver"
         examination = chart_checks.Examination({}, [BakeWarning(Kind.SKIPPED_CHECK, text, "objects")])
         examination.warnings.extend(prerequisites.check(build.cluster))
     else:
-        materials = obtain_materials(build, native_programs(build, needed_programs(build.cluster)))
-        examination = examine(build, materials._replace(previous=previous, notes=notes))
+        examination = check(obtain_materials(build, native_programs(build, needed_programs(build.cluster))))
     for warning in examination.warnings:
         build.host.progress.warn(warning)
     return examination
@@ -141,7 +144,7 @@ def examine(build: Build, materials: chart_checks.Materials) -> chart_checks.Exa
     places = [chart.where for chart in build.cluster.helm_charts]  # warnings name them
     key = digest({**_inputs_of_checks(build), "previous": materials.previous, "places": places})
     if key not in build.shared.examinations:
-        shared_notes = build.shared.notes.setdefault(digest(_inputs_of_server(build)), {})
+        shared_notes = build.shared.notes.setdefault(digest(inputs_of_server(build)), {})
         notes.earlier |= shared_notes
         build.shared.examinations[key] = _examine(build, materials), notes.used
         shared_notes |= notes.used
