@@ -55,7 +55,8 @@ def digest_of_files(paths: Iterable[Path], root: Path) -> str:
     total = hashlib.sha256()
     for path in sorted(paths):
         execute_bit = path.stat().st_mode & 0o100
-        total.update(f"{path.relative_to(root)}\0{execute_bit}\0".encode())
+        name = str(path).removeprefix(f"{root}/")  # relative_to() would take longer than hashing the file
+        total.update(f"{name}\0{execute_bit}\0".encode())
         total.update(hashlib.sha256(path.read_bytes()).digest())
     return total.hexdigest()
 
