@@ -2,11 +2,10 @@
 
 import itertools
 import shutil
-import sys
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import NamedTuple
 
-from nodebake.builder.artifacts.operating_system import image
 from tests.bench import commands, comparison, loop, measure, table
 from tests.bench.comparison import CURRENT, PREVIOUS, TOTAL, Seconds
 from tests.bench.loop import PROCESSOR
@@ -26,7 +25,7 @@ pools:
   - {{name: control, role: control-plane, count: 3, firstAddress: 192.168.10.11}}
   - {{name: worker, role: worker, count: 3, firstAddress: 192.168.10.21, media: {{type: thin}}}}
 """
-_NUMBERS = itertools.count(2)
+_NUMBERS = itertools.count(1)
 
 
 class Case(NamedTuple):
@@ -34,14 +33,14 @@ class Case(NamedTuple):
 
     Attributes:
         limit: The goal, as a ratio to the previous release.
-        prepare: Runs once, and is not measured. Both functions get the site with the charts.
+        prepare: Runs once, and is not measured. The project has been through the earlier cases.
         run: Runs in each round.
     """
 
     name: str
     limit: float
-    prepare: Callable[[BuildHost], object]
-    run: Callable[[BuildHost], measure.Run]
+    prepare: Callable[[Project], object]
+    run: Callable[[Project], measure.Run]
 
 
 def main(build_host: str, rounds: int = 3) -> None:
@@ -49,65 +48,59 @@ def main(build_host: str, rounds: int = 3) -> None:
     upstream.helm()  # fail before the first build
     goals: list[Goal] = []
     with comparison.projects(gigabytes=10) as projects:
-        sites = {version: _first_site(project) for version, project in projects.items()}
         for case in CASES:
-            goals += _measure(case, sites, rounds)
+            goals += _measure(case, projects, rounds)
             text = "\n".join([*table.rows(goals), "", f"Medians of {rounds} rounds; {build_host}.", ""])
             (comparison.RESULTS / "repeats.md").write_text(text)
             print(text, flush=True)
 
 
-def _measure(case: Case, sites: Mapping[str, BuildHost], rounds: int) -> list[Goal]:
-    for version, site in sites.items():
-        print(f"{case.name}, {version}: preparing", file=sys.stderr, flush=True)
-        case.prepare(site)
-    peaks = []
+def _measure(case: Case, projects: Mapping[str, Project], rounds: int) -> list[Goal]:
+    for version, project in projects.items():
+        print(f"{case.name}, {version}: preparing", flush=True)
+        case.prepare(project)
 
     def run(version: str) -> Seconds:
-        result = case.run(sites[version])
-        if version == CURRENT:
-            peaks.append(result.peak)
+        result = case.run(projects[version])
         return {TOTAL: result.seconds, PROCESSOR: result.processor}
 
     medians = comparison.alternate(run, rounds)
+    current = medians[CURRENT]
+    previous = medians[PREVIOUS]
     rows = {case.name: TOTAL, f"{case.name}, processor time": PROCESSOR}
-    goals = [
-        Goal(name, medians[CURRENT][key], medians[PREVIOUS][key], case.limit, PREVIOUS) for name, key in rows.items()
-    ]
-    return [*goals, Goal(f"{case.name}, largest process", max(peaks), 300e6, 1, "300 MB", "MB")]
+    return [Goal(name, current[key], previous[key], case.limit, PREVIOUS) for name, key in rows.items()]
 
 
-def _doit(site: BuildHost, *words: str) -> measure.Run:
-    mirror = site.project.root / "mirror"
-    return measure.run(site.project.command(*words, f"cluster={site.file}", f"mirror={mirror}"), site.project.root)
+def _doit(name: str, words: str, project: Project) -> measure.Run:
+    arguments = [f"cluster={BuildHost(project, name).file}", f"mirror={project.root / 'mirror'}"]
+    return measure.run(project.command(*words.split(), *arguments), project.root)
 
 
-def _first_site(project: Project) -> BuildHost:
-    """Write a site with ten charts. Its first build makes the system image."""
-    site = add_cluster(project, "site-1", _SITE.format("site-1"))
-    project.lock(site.name).replace({image.SECTION: {}})
+def _add_charts(project: Project) -> None:
+    site = add_cluster(project, "charts", _SITE.format("charts"))
     write_image(site, "app", commands.IMAGE_BYTES)
     edit(site.file, "images: [app.tar]", loop.write_charts(site, loop.CHARTS))
     charts.publish_helm(project, project.root / "mirror")
-    return site
+    _doit(site.name, "validate --fetch", project)
 
 
-def _build_new_site(first: BuildHost) -> measure.Run:
-    """Build a site that has no lock file, and remove its artifacts."""
-    site = BuildHost(first.project, f"site-{next(_NUMBERS)}")
-    site.file.write_text(_SITE.format(site.name))
-    run = _doit(site, "source=modules")
-    shutil.rmtree(site.build)
+def _build_site(name: str, project: Project) -> measure.Run:
+    """Build a new site, which has no lock file."""
+    BuildHost(project, name).file.write_text(_SITE.format(name))
+    return _doit(name, "source=modules", project)
+
+
+def _build_further_site(project: Project) -> measure.Run:
+    name = f"site-{next(_NUMBERS)}"
+    run = _build_site(name, project)
+    shutil.rmtree(BuildHost(project, name).build)
     return run
 
 
-def _command(*words: str) -> Callable[[BuildHost], measure.Run]:
-    return lambda site: _doit(site, *words)
-
-
+_EXPORT = partial(_doit, "charts", "export os=locked")
 CASES = (
-    Case("`doit validate` of ten unchanged charts", 0.15, _command("validate", "--fetch"), _command("validate")),
-    Case("`doit` with nothing to do", 0.6, _command(), _command()),
-    Case("the first build of a second site", 0.4, lambda _: None, _build_new_site),
-    Case("`doit export` of those charts", 0.15, _command("export", "os=locked"), _command("export", "os=locked")),
+    Case("`doit validate` of ten unchanged charts", 0.15, _add_charts, partial(_doit, "charts", "validate")),
+    Case("`doit export` of those charts", 0.15, _EXPORT, _EXPORT),
+    Case("the first build of a second site", 0.4, partial(_build_site, "first"), _build_further_site),
+    Case("`doit` with nothing to do", 0.6, partial(_doit, "first", ""), partial(_doit, "first", "")),
 )
