@@ -16,6 +16,7 @@ from tests.bench.measure import Goal, sync_pending
 from tests.conftest import Project
 from tests.lab.harness import checks
 from tests.lab.harness.lab import Lab
+from tests.lab.harness.machine import Machine
 from tests.lab.harness.scenario import BOOT, Baker, install, switched_on, wait_healthy
 from tests.lab.harness.updates import WHOLE, carry, invocations, restarted_since
 from tests.support.builder.doit_runs import last_bundle, size_with_blobs
@@ -107,12 +108,17 @@ def update(lab: Lab, file: Path, restarted: set[tuple[str, str]]) -> float:
     daemons = invocations(lab)
     sync_pending()
     started = time.monotonic()
-    with_times = f'nodebake update {bundle} --yes | while read -r line; do echo "$SECONDS s: $line"; done'
-    output = plane.run("bash", "-o", "pipefail", "-c", with_times, timeout=WHOLE).stdout
+    output = with_times(plane, bundle)
     seconds = time.monotonic() - started
     print(output, file=sys.stderr)
     restarted.update(restarted_since(lab, daemons))
     return seconds
+
+
+def with_times(plane: Machine, arguments: str) -> str:
+    """Run `nodebake update`, and return its output with the time of each line."""
+    script = f'nodebake update {arguments} --yes | while read -r line; do echo "$SECONDS s: $line"; done'
+    return plane.run("bash", "-o", "pipefail", "-c", script, timeout=WHOLE).stdout
 
 
 def write_object(project: Project, value: str) -> None:

@@ -237,9 +237,10 @@ def _run_steps(system: System, artifact: Artifact, reason: Reason, progress: Pro
     for warning in network_checks.blocked_ports(system):  # a firewall may be the reason for an endless wait
         log.warning("WARNING: %s", warning)
     reported = _warn_about_network(system)
-    if reason == Reason.UPDATE:
+    is_restart = reason == Reason.UPDATE or reason.goes_back
+    if is_restart:
         services.wait_for_restarts([unit for unit in impact.restarted if unit in units])
-    services.wait_until_healthy(system, progress)
+    services.wait_until_healthy(system, progress, is_restart=is_restart)
     _warn_about_network(system, reported)  # the pod network exists only now
     if _may_lack_images(system, artifact, reason):
         services.import_images(units)

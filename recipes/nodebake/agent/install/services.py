@@ -30,6 +30,7 @@ _PORT_POLL_S = 0.02
 _JOB_POLL_S = 0.25
 _MAX_PAUSE_S = 15
 _PAUSE_FACTOR = 12  # a pause is at least this many times as long as the health check before it
+_RESTART_FACTOR = 2  # the same after a restart, for which a rollout waits
 
 
 def create_users(sysusers_file: Path) -> None:
@@ -92,7 +93,8 @@ def start(units: Sequence[str], *, restarted: Collection[str]) -> None:
     # systemctl requests one restart after the other, and systemd stops a unit at once unless a unit that is ordered
     # after it is already stopping. In reverse alphabetical order, the API server stops before etcd, which it needs. The
     # controller comes last, so that it waits for the new API server instead of giving its objects to the old one.
-    ordered = sorted(units, key=lambda unit: (unit != CONTROLLER, unit), reverse=True)
+    # So does the import of images, which would fail while containerd restarts.
+    ordered = sorted(units, key=lambda unit: (unit not in (CONTROLLER, _IMAGES), unit), reverse=True)
     if to_restart := [unit for unit in ordered if unit in restarted]:
         _systemctl("--no-block", "restart", *to_restart)
     to_start = [unit for unit in ordered if unit not in restarted]
@@ -166,7 +168,7 @@ def wait_for_restarts(units: Sequence[str]) -> None:
         time.sleep(_JOB_POLL_S)
 
 
-def wait_until_healthy(system: System, progress: ProgressLog) -> None:
+def wait_until_healthy(system: System, progress: ProgressLog, *, is_restart: bool = False) -> None:
     """Wait until this machine is healthy, however long that takes.
 
     Whenever the problems change, report them all, each with the time at which it was first seen. A check takes 0.3 s of
@@ -189,7 +191,8 @@ def wait_until_healthy(system: System, progress: ProgressLog) -> None:
             last_problems = problems
             pause_s = 1
         check_duration_s = time.monotonic() - started
-        time.sleep(min(max(pause_s, _PAUSE_FACTOR * check_duration_s), _MAX_PAUSE_S))
+        factor = _RESTART_FACTOR if is_restart else _PAUSE_FACTOR
+        time.sleep(min(max(pause_s, factor * check_duration_s), _MAX_PAUSE_S))
 
 
 def _report_problems(first_seen: dict[str, datetime], progress: ProgressLog) -> None:

@@ -144,7 +144,9 @@ NAMED_VARIABLES = re.compile(
 # Folders with files of many units. A unit that names such a folder does not read all of its files.
 _SHARED_FOLDERS = ("/etc", "/etc/nodebake", "/opt", "/usr", "/var", f"{paths.CURRENT_PAYLOAD}/bin")
 # Calls of the agent that leave no process of the agent running. `start-etcd` replaces itself by etcd.
-_SHORT_CALL = re.compile(rf"ExecStartPre=\+?{paths.NODEBAKE} |{paths.NODEBAKE} (start-etcd|import-images)\b")
+_SHORT_CALL = re.compile(
+    rf"ExecStartPre=\+?{paths.NODEBAKE} |{paths.NODEBAKE} (start-etcd|import-images|release-lease)\b"
+)
 _COMMENT = re.compile(r"^\s*#.*", re.MULTILINE)
 _PATH = re.compile(r"(?<![\w./])(?:/[\w.@+:-]+)+")
 _VARIABLE = re.compile(r"\$\{?(\w+)")

@@ -77,6 +77,7 @@ RestartSec=20
 """
 STABLE_S = 10  # how long a machine has to stay healthy after a restart, unless it is the canary
 _CHECK_PAUSE_S = 2
+_LAST_PAUSE_S = 0.5  # once the machine has been healthy for long enough, and only its probe pod is missing
 _WATCHDOG_MARGIN_S = 60  # a step's own timeout comes first, because it gives a better reason
 _MAX_REASON = 300  # characters, so that the outcome of the rollback fits into the report too
 _REVERTED = "The machine was rolled back to its previous software, certificates and settings"
@@ -359,7 +360,7 @@ def _wait_until_stable(find_problem: Callable[[], HealthProblem | None], stable_
                 raise UnprovenError(f"the machine keeps the change, but after {timeout} s {problem.text}")
             if problem.is_local:
                 healthy_since = now
-        time.sleep(_CHECK_PAUSE_S if problem else min(_CHECK_PAUSE_S, remaining_s))
+        time.sleep(min(_CHECK_PAUSE_S, max(remaining_s, _LAST_PAUSE_S if problem else 0)))
 
 
 def _revert(system: System, activation: Activation) -> str:
