@@ -281,7 +281,7 @@ def test_info_describes_cluster_and_machines_and_generates_no_keys(tmp_path: Pat
         rf"admin +admin\.conf +{day}",
         *(rf"{spec.name} +control-1 +{day}" for spec in PROFILES if spec.name not in ("admin", "metrics")),
         rf"bootstrap token +control-1, worker-1, worker-2 +{day}",
-        "kubelet certificates +control-1, worker-1, worker-2 +365 days, renewed",
+        "kubelet certificates +control-1, worker-1, worker-2 +730 days, renewed",
     ]
     for line in expiries:
         assert re.search(f"^{line}$", output, re.MULTILINE), line
@@ -289,7 +289,7 @@ def test_info_describes_cluster_and_machines_and_generates_no_keys(tmp_path: Pat
     for part in ("192.168.10.22", "52:54:00:00:10:16", "kubernetes", "containerd", "nodes/worker-2.tar", "boot.iso"):
         assert part in output
     assert "kube-apiserver" not in output
-    for line in (rf"kubernetes-ca +{day}", rf"bootstrap token +{day}", "kubelet certificates +365 days"):
+    for line in (rf"kubernetes-ca +{day}", rf"bootstrap token +{day}", "kubelet certificates +730 days"):
         assert re.search(f"^{line}", output, re.MULTILINE), line
 
     before = small.store_times()

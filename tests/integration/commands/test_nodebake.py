@@ -128,7 +128,7 @@ class Baked:
         self.put(paths.INSTALLED, "0" * 64)
         if self.node.runs_kubelet:
             for name in (CLIENT, SERVER):
-                self.put(name, kubelet_certificate(self.root.parent, days=365))
+                self.put(name, kubelet_certificate(self.root.parent, days=730))
             self.put(APPARMOR, "Y\n")
             self.put(PARSER, "")
 
@@ -732,7 +732,7 @@ def test_status_shows_what_first_boot_waits_for_and_since_when(worker: Baked, we
     """First boot logs the complete list again whenever it changes."""
     well({"containerd.service": STARTING, "kubelet.service": AGAIN})
     (worker.root / CLIENT).parent.mkdir(parents=True)
-    (worker.root / CLIENT).write_bytes(kubelet_certificate(worker.root.parent, 365))
+    (worker.root / CLIENT).write_bytes(kubelet_certificate(worker.root.parent, 730))
     worker.journal(
         f"{AT.format(0)} health begun waiting",
         f"{AT.format(1)} health waiting containerd is starting",
@@ -790,7 +790,7 @@ def test_status_without_a_measurement_of_etcds_disk(text: str | None, plane: Bak
 
 @pytest.mark.parametrize(
     ("left", "message"),
-    [(timedelta(days=91), ""), (timedelta(days=89), "warnings"), (timedelta(seconds=-1), "problems")],
+    [(timedelta(days=456), ""), (timedelta(days=454), "warnings"), (timedelta(seconds=-1), "problems")],
 )
 def test_status_warns_before_certificates_expire(
     plane: Baked, well: Callable[..., None], left: timedelta, message: str
@@ -836,14 +836,14 @@ def test_status_lists_every_certificate(tmp_path: Path, parts: artifacts.Parts, 
         assert any("install by 2027-01-30" in line for line in output)
 
 
-@pytest.mark.parametrize(("age", "warned"), [(327, False), (330, True)])
+@pytest.mark.parametrize(("age", "warned"), [(290, False), (294, True)])
 def test_status_warns_if_a_kubelet_does_not_renew_its_certificate(
     worker: Baked, well: Callable[..., None], age: int, warned: bool
 ) -> None:
-    """A kubelet renews its certificate early. With less than a tenth of the lifetime left, renewal has failed."""
+    """A worker renews its certificate after 244 days. Status warns while a year without power is still possible."""
     well()
     worker.install()
-    worker.put(CLIENT, kubelet_certificate(worker.root.parent, days=365, age=age))
+    worker.put(CLIENT, kubelet_certificate(worker.root.parent, days=730, age=age))
     machine = collect.gather(worker.system)
     assert [CLIENT in line for line in machine.warnings] == ([True] if warned else [])
     assert machine.healthy

@@ -75,6 +75,9 @@ class ClusterStatus:
         """Return the output for a terminal."""
         screen = cluster_screen.text(self.rows, self.overview, colour=colour)
         renewals = [f"Certificates: {deadline}." for deadline in self.dates]
+        days = [row.certificate_expires or "" for row in self.rows if row.role == "worker" and row.kubelet]
+        if first_day := min(days, default=""):  # no promise while a worker has not published its day
+            renewals.append(f"Certificates: workers may stay off until {first_day}.")
         return "\n".join([screen, *renewals, *next_bundle_advice(self.since)])
 
 

@@ -25,6 +25,7 @@ from ..host.system import System
 from ..kube.as_node import is_ready
 from ..kube.client import ApiError
 from ..kube.resources import NODES
+from ..status.certificates import WORKER_ANNOTATION
 from ..status.cluster.overview import Kind, Problem
 from ..update.command import machine_list
 from ..volumes import set_aside_list
@@ -60,6 +61,7 @@ class MachineRow:
     position: Position = Position.UNKNOWN
     reason: str = ""
     set_aside: Listing = field(default_factory=Listing)
+    certificate_expires: str | None = None
 
     @property
     def needs_attention(self) -> bool:
@@ -135,16 +137,25 @@ def _row(name: str, role: str | None, problem: str | None, nodes: Mapping[str, J
     states = []
     kubelet = None
     set_aside = Listing()
+    expires = None
     if nodes and name in nodes:
         states = _node_states(nodes[name])
         kubelet = nodes[name]["status"]["nodeInfo"]["kubeletVersion"]
+        expires = _certificate_expiry(nodes[name])
         try:
             set_aside = set_aside_list.of_node(nodes[name])
         except UnreadableRecord as error:
             log.warning("%s: %s", name, error)
     elif role in _KUBELET_ROLES:
         states = ["unknown" if nodes is None else "missing"]
-    return MachineRow(name, role, health, problem or "", states, kubelet, set_aside=set_aside)
+    return MachineRow(
+        name, role, health, problem or "", states, kubelet, set_aside=set_aside, certificate_expires=expires
+    )
+
+
+def _certificate_expiry(node: Json) -> str | None:
+    day: str = node["metadata"].get("annotations", {}).get(WORKER_ANNOTATION, "")
+    return day if re.fullmatch(r"\d{4}-\d\d-\d\d", day, re.ASCII) else None
 
 
 def _node_states(node: Json) -> list[str]:

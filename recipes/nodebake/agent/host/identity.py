@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 import shlex
 from dataclasses import dataclass
-from datetime import UTC, datetime
-from typing import Annotated, NamedTuple
+from datetime import UTC, datetime, timedelta
+from typing import Annotated, Literal, NamedTuple
 
 from nodebake.protocol import paths
 from nodebake.protocol.machine.restarts import ENVIRONMENT_FILES
@@ -83,6 +83,12 @@ def environment(system: System) -> dict[str, str]:
         except ValueError:
             continue
     return variables
+
+
+def validity(system: System, kind: Literal["KUBELET", "LEAF"]) -> timedelta:
+    """Return a lifetime from `certificates.validity`, or zero. Only workers have KUBELET, and only they lack LEAF."""
+    days = environment(system).get(f"{kind}_VALIDITY_DAYS", "")
+    return timedelta(days=int(days) if days.isdecimal() else 0)
 
 
 def parse_time(text: object) -> datetime | None:

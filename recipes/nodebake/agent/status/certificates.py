@@ -13,10 +13,15 @@ from nodebake.protocol import paths
 from nodebake.protocol.updates import deadlines
 from nodebake.protocol.updates.deadlines import Deadline
 
+from ..host.identity import validity
 from ..host.system import System, run
 
 WARNING_PERIOD = timedelta(days=90)  # for certificates that only a person can renew
 KUBELET_WARNING_FRACTION = 0.1  # of the lifetime; a kubelet normally renews its certificates much earlier
+WORKER_ANNOTATION = "nodebake.local/certificate-expires"  # of a worker's Node: the day, as YYYY-MM-DD
+_WORKER_WARNING_FRACTION = 0.6  # of the configured lifetime; a worker renews its client certificate at two thirds
+_SHUTDOWN = timedelta(days=365)  # the time for which a site can stay without power
+_LONG_VALIDITY = timedelta(days=1096)  # with less, one update a year may not leave room for _SHUTDOWN
 _RENEWAL = f"To renew it, follow {paths.RUNBOOK}/rotate-keys.md"
 _PATTERNS = (
     "/etc/kubernetes/pki/*.crt",
@@ -73,7 +78,7 @@ def check_all(system: System, now: datetime, new_files: Mapping[str, bytes] | No
     pems = dict(read_all(system, new_files))
     for path, fields in zip(pems, _read_fields(list(pems.values())), strict=True):
         if fields:
-            results.append(_check_dates(path, *fields, now))
+            results.append(_check_dates(system, path, *fields, now))
         elif run(["openssl", "version"]).code != 0:
             system.record_unreadable("the certificates", "openssl is not installed")
             break
@@ -105,6 +110,12 @@ def describe(pem: bytes, *options: str) -> str:
     return result.text if result.code == 0 else ""
 
 
+def expiry(pem: bytes) -> datetime | None:
+    """Return when the first certificate in a PEM expires, or None if there is none."""
+    output = describe(pem, "-enddate")
+    return _parse_date(output.strip().removeprefix("notAfter=")) if output else None
+
+
 def _read_fields(pems: list[bytes]) -> list[tuple[str, str, str] | None]:
     """Return the start, the end and the subject of each PEM's first certificate, or None if openssl cannot read it."""
     firsts = b"\n".join(match[0] for match in map(_FIRST_CERTIFICATE.search, pems) if match)
@@ -114,25 +125,35 @@ def _read_fields(pems: list[bytes]) -> list[tuple[str, str, str] | None]:
     return [next(iter(_FIELDS.findall(describe(pem, "-text"))), None) for pem in pems]  # which file is damaged?
 
 
-def _check_dates(path: str, start: str, end: str, subject: str, now: datetime) -> Certificate:
+def _check_dates(system: System, path: str, start: str, end: str, subject: str, now: datetime) -> Certificate:
     try:
         not_before = _parse_date(start)
         not_after = _parse_date(end)
     except (ValueError, OverflowError):
         return Certificate(path, subject, problem="is damaged: its validity dates cannot be read")
     action = _action(path)
-    warning_period = WARNING_PERIOD if action else (not_after - not_before) * KUBELET_WARNING_FRACTION
     problem = None
     warning = None
     if not_after <= now:
         problem = f"expired on {not_after:%Y-%m-%d %H:%M} UTC. {_RENEWAL}"
     elif not_before > now:
         problem = f"is not valid before {not_before:%Y-%m-%d %H:%M} UTC. Check the clock of this machine: timedatectl"
-    elif not_after - now < warning_period:
+    elif not_after - now < _warning_period(system, path, not_after - not_before):
         warning = f"expires on {not_after:%Y-%m-%d %H:%M} UTC. {_RENEWAL}"
     if path.startswith(_OPTIONAL):
         return Certificate(path, subject, not_before, not_after, warning=problem or warning, action=action)
     return Certificate(path, subject, not_before, not_after, problem, warning, action)
+
+
+def _warning_period(system: System, path: str, lifetime: timedelta) -> timedelta:
+    """Return how long before its end a certificate gets a warning. By default, that still allows a year's shutdown."""
+    if path == paths.KUBELET_CERTIFICATE and (configured := validity(system, "KUBELET")):
+        return configured * _WORKER_WARNING_FRACTION
+    if path.startswith(paths.KUBELET_PKI):
+        return lifetime * KUBELET_WARNING_FRACTION
+    if _action(path) in (deadlines.UPDATE, deadlines.ROTATE) and validity(system, "LEAF") >= _LONG_VALIDITY:
+        return _SHUTDOWN + WARNING_PERIOD
+    return WARNING_PERIOD
 
 
 def _action(path: str) -> str | None:

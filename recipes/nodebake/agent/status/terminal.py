@@ -142,6 +142,9 @@ def _add_summary(page: _Page, status: Status, now: datetime) -> None:
     valid = [entry for entry in status.certificates if entry.not_after and entry.not_after > now]
     if deadline := first_deadline(valid):
         page.add_line(f"certificates: {deadline} ({format_duration(deadline.time - now)})")
+    for entry in valid:
+        if entry.path == paths.KUBELET_CERTIFICATE and status.machine.role == "worker":
+            page.add_line(f"kubelet's certificate: this worker may stay off until {entry.not_after:%Y-%m-%d}")
     if restarts := [f"{unit.name.removesuffix('.service')} {unit.restarts}" for unit in status.units if unit.restarts]:
         page.add_line(f"restarts: {', '.join(restarts)}")
     page.add_line(f"checked {len(status.units)} units and {len(status.endpoints)} endpoints. For details, add --json")

@@ -557,7 +557,7 @@ class ChartEntry(Section):
 class ValidityEntry(Section):
     ca: Duration = Field(_LIFETIMES.ca, description="CA certificates")
     leaf: Duration = Field(_LIFETIMES.leaf, description="Certificates from the build host, which machines do not renew")
-    kubelet: Duration = Field(_LIFETIMES.kubelet, description="Certificates of the kubelets, which renew them")
+    kubelet: Duration = Field(_LIFETIMES.kubelet, description="Certificates of the kubelets, which machines renew")
 
 
 class OperatingSystem(SystemSettings):

@@ -305,7 +305,8 @@ class _Rules:
         validity = self.spec.certificates.validity
         install_by = self.spec.media.install_by
         for key, lifetime in (("leaf", validity.leaf), ("kubelet", validity.kubelet)):
-            if lifetime > validity.ca:
+            # The cluster itself shortens a kubelet's certificate to the CA's end, so that default suits every CA.
+            if lifetime > validity.ca and (key == "leaf" or key in validity.model_fields_set):
                 problem = (
                     f"validity.{key} is {lifetime.days} days, but CA certificates expire after {validity.ca.days} days"
                 )

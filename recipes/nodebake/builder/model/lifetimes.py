@@ -19,4 +19,4 @@ class Lifetimes:
 
     ca: timedelta = timedelta(days=3652)
     leaf: timedelta = timedelta(days=1096)
-    kubelet: timedelta = timedelta(days=365)
+    kubelet: timedelta = timedelta(days=730)

@@ -41,6 +41,7 @@ _DEFAULT_TOLERATION_S = 300  # from the admission plugin DefaultTolerationSecond
 _SHORT_TOLERATION_S = 20
 # No other node can write to these volumes. A hostPath may be a network mount.
 _PRIVATE_VOLUMES = ("configMap", "downwardAPI", "emptyDir", "image", "projected", "secret")
+_USER_CERTIFICATE_S = 365 * 24 * 3600
 _STATIC_SUFFIX = ".static.k8s.io"  # from Kubernetes 1.36 on, only files may have such names
 
 
@@ -109,6 +110,28 @@ def request_quota() -> list[Object]:
     requests = _rule("certificates.k8s.io", "certificatesigningrequests podcertificaterequests", "CREATE")
     return _quota(
         TOO_MANY_REQUESTS, requests, "has too many certificate requests. To delete them: kubectl delete csr --all"
+    )
+
+
+def user_certificates(kubernetes: MinorVersion) -> list[Object]:
+    """Return the policy that limits the certificates of users, such as those with read-only access, to a year.
+
+    kube-controller-manager has one lifetime for all signers, and kubelets need a longer one.
+    """
+    limit = _USER_CERTIFICATE_S
+    conditions = {
+        "user": "object.spec.signerName == 'kubernetes.io/kube-apiserver-client'",
+        "too-long": f"object.spec.?expirationSeconds.orValue({limit}) >= {limit}",
+    }
+    patch = {"expression": f"[JSONPatch{{op: 'add', path: '/spec/expirationSeconds', value: {limit}}}]"}
+    return _mutating(
+        kubernetes,
+        "nodebake-user-certificates",
+        failurePolicy="Ignore",  # machines must always be able to join
+        matchConstraints={"resourceRules": [_rule("certificates.k8s.io", "certificatesigningrequests", "CREATE")]},
+        matchConditions=[{"name": name, "expression": expression} for name, expression in conditions.items()],
+        reinvocationPolicy="Never",
+        mutations=[{"patchType": "JSONPatch", "jsonPatch": patch}],
     )
 
 

@@ -53,6 +53,7 @@ def other_objects(cluster: Cluster, image: Mapping[str, str]) -> list[Object]:
         *admission.from_files(cluster.kubernetes),
         *admission.helm_records(),
         *admission.request_quota(),
+        *admission.user_certificates(cluster.kubernetes),
         *admission.event_quota(cluster.kubernetes),
         *admission.probe_binding(cluster.kubernetes),
         *admission.fast_failover(cluster),

@@ -139,7 +139,7 @@ _RELOADABLE = (BALANCER, "systemd-logind.service", "ssh.service", "sshd.service"
 # Variables of ENVIRONMENT_FILES that no program reads by itself. They are inputs only of units that name them.
 NAMED_VARIABLES = re.compile(
     r"NODE_IP6|NODE_LABELS|APISERVER_\w+|MACS|SERIAL|GENERATED|INSTALL_BY|SWAP|PAYLOAD_\w+"
-    r"|SITE_ADDRESS|VIRTUAL_IP|POD_SUBNET|SERVICE_SUBNET"
+    r"|SITE_ADDRESS|VIRTUAL_IP|\w+_VALIDITY_DAYS|POD_SUBNET|SERVICE_SUBNET"
 )
 # Folders with files of many units. A unit that names such a folder does not read all of its files.
 _SHARED_FOLDERS = ("/etc", "/etc/nodebake", "/opt", "/usr", "/var", f"{paths.CURRENT_PAYLOAD}/bin")

@@ -14,6 +14,7 @@ from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.kube import masters
 from nodebake.agent.status import cluster_objects, target
+from nodebake.agent.status.certificates import WORKER_ANNOTATION
 from nodebake.agent.status.cluster import applications
 from nodebake.agent.status.cluster.overview import Application, Kind, Overview, Problem, Release
 from nodebake.agent.update.command import machine_list
@@ -217,6 +218,21 @@ def test_the_deadlines_of_certificates_are_shown(
     assert "Certificates: rotate the CAs before 2037-01-01." in capsys.readouterr().out
     cluster_status.show(as_json=True)
     assert json.loads(capsys.readouterr().out)["deadlines"] == [{"action": "rotate the CAs", "date": "2037-01-01"}]
+
+
+def test_the_day_is_shown_until_which_all_workers_may_stay_off(
+    cluster: Mock, capsys: pytest.CaptureFixture[str]
+) -> None:
+    cluster.nodes["worker-9"]["metadata"]["annotations"] = {WORKER_ANNOTATION: "2029-01-08"}
+    cluster.nodes["worker-10"]["metadata"]["annotations"] = {WORKER_ANNOTATION: "2028-06-01\x1b[2J"}
+    cluster_status.show(as_json=False)
+    assert "may stay off" not in capsys.readouterr().out
+    cluster.nodes["worker-10"]["metadata"]["annotations"] = {WORKER_ANNOTATION: "2028-06-01"}
+    cluster_status.show(as_json=False)
+    assert "Certificates: workers may stay off until 2028-06-01." in capsys.readouterr().out
+    cluster_status.show(as_json=True)
+    days = [row["certificate_expires"] for row in json.loads(capsys.readouterr().out)["machines"]]
+    assert days == [None, None, "2029-01-08", "2028-06-01"]
 
 
 def test_a_remedy_that_is_wider_than_the_screen_stays_on_one_line(cluster: Mock, capsys) -> None:

@@ -46,3 +46,24 @@ def test_the_deadline_is_never_that_of_the_kubelet(system: System, path: str, da
 def test_a_plan_does_not_warn_about_what_its_bundle_renews(system: System) -> None:
     assert certificates.warnings(certificates.check_all(system, NOW))
     assert not certificates.warnings(certificates.check_all(system, NOW, {LEAF: pem(1096)}))
+
+
+@pytest.mark.parametrize(
+    ("setting", "path", "first_days"),
+    [
+        ("KUBELET_VALIDITY_DAYS=730", paths.KUBELET_CERTIFICATE, 437),
+        ("LEAF_VALIDITY_DAYS=1096", LEAF, 454),
+        ("LEAF_VALIDITY_DAYS=1096", paths.KUBERNETES_CA, 454),
+        ("LEAF_VALIDITY_DAYS=1096", f"{paths.API_SNI}.crt", 89),
+        ("LEAF_VALIDITY_DAYS=400", LEAF, 89),
+        ("LEAF_VALIDITY_DAYS=damaged", LEAF, 89),
+    ],
+)
+def test_a_warning_leaves_time_for_a_year_without_power(
+    tmp_path: Path, setting: str, path: str, first_days: int
+) -> None:
+    system = System(tmp_path)
+    write_atomic(system.path(paths.SETTINGS_ENV), setting)
+    for days in (first_days, first_days + 1):
+        write_atomic(system.path(path), pem(days))
+        assert bool(certificates.warnings(certificates.check_all(system, NOW))) == (days == first_days)

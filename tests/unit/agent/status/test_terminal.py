@@ -14,6 +14,7 @@ from nodebake.agent.status.certificates import Certificate
 from nodebake.agent.status.cluster_objects import Release
 from nodebake.agent.status.collect import Status
 from nodebake.agent.status.first_boot import FirstBoot, StepProgress, StepState
+from nodebake.protocol import paths
 from nodebake.protocol.updates.deadlines import UPDATE
 
 NOW = datetime(2027, 1, 1, tzinfo=UTC)
@@ -51,6 +52,14 @@ def test_a_healthy_status_fits_the_console(status: Status) -> None:
     assert [line for line in lines if "target" in line] == [f"healthy; target: {status.target}"]
     assert {"warnings: a warning", "restarts: unit7 1"} < set(lines)
     assert "certificates: update the cluster before 2027-04-11 (100 days)" in lines
+
+
+def test_a_worker_shows_how_long_it_may_stay_off(status: Status) -> None:
+    status.certificates = [Certificate(paths.KUBELET_CERTIFICATE, not_after=NOW + timedelta(500))]
+    line = "kubelet's certificate: this worker may stay off until 2028-05-15"
+    assert line not in console_rows(status)
+    status.machine = Machine("worker-1", "worker", "site")
+    assert line in console_rows(status)
 
 
 def test_each_release_has_a_row_with_its_versions(status: Status) -> None:

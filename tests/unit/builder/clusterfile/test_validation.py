@@ -584,6 +584,11 @@ def test_machines_in_several_networks_reach_each_other(tmp_path: Path) -> None:
     assert "they are in 2" in message
 
 
+def test_short_lived_cas_need_no_setting_for_kubelets(tmp_path: Path) -> None:
+    """Nodebake 0.5 accepted this, because its kubelets' certificates lasted a year."""
+    assert load(tmp_path, cluster("certificates: {validity: {ca: 400d, leaf: 200d}}")).validity.ca.days == 400
+
+
 def test_install_by_may_be_in_the_past(tmp_path: Path) -> None:
     """Running machines are still verified and renewed."""
     assert load(tmp_path, cluster("media: {installBy: 2020-01-01}")).install_by == datetime(

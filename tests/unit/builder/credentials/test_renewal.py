@@ -69,6 +69,7 @@ def test_that_also_holds_for_seven_control_planes() -> None:
     issued = {"control-6": START}
     assert renewal.due(cluster, issued, day(3652), day(137)) == ["control-6"]
     assert renewal.first_ends(cluster, issued)["control-6"] > day(137 + 731 + 120)
+    assert renewal.first_ends(cluster, issued)["control-6"] > day(137 + 365 + 455), "a year after an update, no warning"
 
 
 def test_a_renewal_moves_only_the_end(directory: Path) -> None:

@@ -40,7 +40,7 @@ def renew(system: System, timeout: int) -> None:
     """
     deadline = time.monotonic() + timeout
     pod_uids = _ready_pods(system)
-    _install_client_certificate(system, _request_client_certificate(system, deadline))
+    install_client_certificate(system, request_client_certificate(system, deadline))
     # A kubelet that starts requests a serving certificate if it has none, and new tokens for all pods.
     for serving_certificate in system.path(paths.KUBELET_PKI).glob("kubelet-server-*.pem"):
         serving_certificate.unlink()
@@ -68,7 +68,7 @@ def _ready_pods(system: System) -> list[str]:
     return [pod["metadata"]["uid"] for pod in pods if is_ready(pod) and "deletionTimestamp" not in pod["metadata"]]
 
 
-def _request_client_certificate(system: System, deadline: float) -> bytes:
+def request_client_certificate(system: System, deadline: float) -> bytes:
     """Request a certificate with the present certificate, as the kubelet does. Return it with its new key, as PEM."""
     key = _openssl("genpkey", "-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-256")
     subject = f"/O=system:nodes/CN=system:node:{identity.identity(system).node}"
@@ -89,7 +89,7 @@ def _request_client_certificate(system: System, deadline: float) -> bytes:
     return base64.b64decode(csr["status"]["certificate"]) + key
 
 
-def _install_client_certificate(system: System, pem: bytes) -> None:
+def install_client_certificate(system: System, pem: bytes) -> None:
     """Store a certificate as the kubelet does: in a file with the time in its name, and a link to that file."""
     link = system.path(paths.KUBELET_CERTIFICATE)
     file = link.with_name(f"kubelet-client-{datetime.now(UTC):%Y-%m-%d-%H-%M-%S}.pem")
