@@ -933,6 +933,7 @@ def sign(kubectl: Kubectl, request: bytes) -> str:
     spec = {
         "request": base64.b64encode(request).decode(),
         "signerName": "kubernetes.io/kube-apiserver-client",
+        "expirationSeconds": 365 * 24 * 3600,  # an update may not have applied the policy with this limit yet
         "usages": ["digital signature", "client auth"],
     }
     kind = {"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest"}
