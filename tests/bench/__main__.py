@@ -8,6 +8,7 @@ import tempfile
 
 from nodebake.builder.util.workers import CORES
 from tests.bench import (
+    backups,
     boot,
     build,
     bundles,
@@ -59,6 +60,7 @@ BENCHMARKS = {
     "footprint": (footprint, "seconds"),
     "restore": (restore, "scale"),
     "volumes": (volumes, None),
+    "backups": (backups, None),
 }
 # These time what users type. Their main() takes the names of commands, and sizes.
 TYPED_COMMANDS = {"commands": commands, "lab-commands": lab_commands, "plugin": plugin, "site-files": site_files}

@@ -134,8 +134,8 @@ def test_a_bucket_loses_nothing_to_faults_or_to_a_new_cluster(
     machine.upload()
     first_copies = machine.local()
     with backup_target.attached(machine.system) as attached:
-        assert attached.download_if_present("objects/missing", tmp_path / "fetched") is None
-        assert attached.download_if_present("installation", tmp_path / "fetched").read_text() == "first\n"
+        [fetched] = attached.download_present(["objects/missing", "installation"], tmp_path / "fetched")
+        assert fetched.read_text() == "first\n"
 
     newest = machine.back_up(2)
     server.set_reachable(False)

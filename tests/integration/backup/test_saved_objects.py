@@ -3,6 +3,7 @@
 import gzip
 import json
 import subprocess
+from unittest.mock import Mock
 
 import pyrage
 import pytest
@@ -100,6 +101,28 @@ def test_what_a_restore_needs_is_collected_and_nothing_that_changes_by_itself(ap
 
     api.call("DELETE", SHOP)
     assert "shop" not in [item["metadata"]["name"] for item in object_collector.namespaces(api)]
+
+
+def test_collectors_share_only_recent_answers_about_the_whole_cluster(api, monkeypatch):
+    def collect(namespace):
+        requests.reset_mock()
+        return titles(object_collector.Collector(api, survey).collect(namespace))
+
+    survey = object_collector.Survey()
+    requests = Mock(wraps=api._request)
+    monkeypatch.setattr(api, "_request", requests)
+    monkeypatch.setattr(object_collector, "_RECENT_S", 600)
+    create(api, "/api/v1/namespaces/kube-public/configmaps", "any")
+    collect("default")
+    first_count = requests.call_count
+    create(api, "/api/v1/namespaces", "later")
+    create(api, "/api/v1/namespaces/later/configmaps", "settings")
+    assert collect("later") == {"Namespace later", "ConfigMap settings"} and requests.call_count < first_count / 3
+
+    create(api, "/api/v1/namespaces/later/limitranges", "first-of-its-kind")
+    create(api, "/apis/rbac.authorization.k8s.io/v1/clusterroles", "later:reader", of_release("later"))
+    monkeypatch.setattr(object_collector, "_RECENT_S", 0)
+    assert collect("later") >= {"LimitRange first-of-its-kind", "ClusterRole later:reader"}
 
 
 def test_huge_objects_and_a_silent_api_are_gaps_and_the_rest_is_collected(api, monkeypatch):

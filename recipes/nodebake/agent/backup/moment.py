@@ -128,8 +128,9 @@ class Saver:
         self._objects_problem = "the work on them has ended unexpectedly"
         try:
             with masters.connect(self._session.system, lease.USER) as api:
-                collected = Collector(api).collect(self._job.namespace)
-            self._moment = replace(self._moment, objects=objects.save(self._contents.target, collected))
+                collected = Collector(api, self._job.survey).collect(self._job.namespace)
+            name = objects.save(self._contents.target, collected, self._job.verified)
+            self._moment = replace(self._moment, objects=name)
             self._objects_problem = "; ".join(collected.gaps)
         except (AgentError, OSError) as error:
             self._objects_problem = str(error)

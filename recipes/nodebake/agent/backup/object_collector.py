@@ -9,12 +9,12 @@ from __future__ import annotations
 import json
 import time
 from collections import defaultdict
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import partial
 from itertools import chain
-from typing import NamedTuple
+from typing import Any, NamedTuple, cast
 from urllib.parse import quote, urlencode
 
 from nodebake.protocol.backups import claims
@@ -42,6 +42,7 @@ _VALUE_BYTES = 100  # what Python needs for a parsed value, besides its text
 _DEPTH = 200  # levels of an object; the API server accepts more than Python can write
 MAX_OWNERS = 8  # between a pod and its custom resource. A tenant can write a cycle
 _LIST_S = 120  # for the objects of one kind in one namespace
+_RECENT_S = 10
 
 
 class _Resource(NamedTuple):
@@ -122,13 +123,32 @@ def namespaces(api: Api) -> list[Json]:
     return [item for item in api.items(_NAMESPACES) if not item["metadata"].get("deletionTimestamp")]
 
 
-class Collector:
-    """Reads the objects of several namespaces, and discovers the API only once. For one thread."""
+class Survey:
+    """The recent answers about the whole cluster. The collectors of one run share them, from any thread.
 
-    def __init__(self, api: Api) -> None:
+    Attributes:
+        used: The kinds for which each namespace must ask, because the cluster has such objects or has not answered.
+    """
+
+    def __init__(self) -> None:
+        self.used: set[_Resource] = set()
+        self._answers: dict[Hashable, tuple[float, Any]] = {}
+
+    def answer[T](self, subject: Hashable, ask: Callable[[], T]) -> T:
+        """Return the result of `ask`, or the one that the same subject has had at most ten seconds ago."""
+        now = time.monotonic()
+        if subject not in self._answers or now - self._answers[subject][0] > _RECENT_S:
+            self._answers[subject] = now, ask()
+        return cast(T, self._answers[subject][1])
+
+
+class Collector:
+    """Reads the objects of namespaces. For one thread."""
+
+    def __init__(self, api: Api, survey: Survey | None = None) -> None:
         self._api = api
+        self._survey = survey or Survey()
         self._silent: set[_Resource] = set()  # each request for these would wait for the timeout
-        self._release_objects: dict[_Resource, dict[str, list[str]]] = {}  # namespace -> names
 
     def collect(self, namespace: str) -> Objects:
         """Return a namespace's objects, sorted. A kind that cannot be read becomes a gap.
@@ -139,7 +159,7 @@ class Collector:
         """
         collection = _Collection(_MEMORY)
         collection.add(self._api.call("GET", f"{_NAMESPACES}/{namespace}"))
-        resources, stale = self._discovery
+        resources, stale = self._survey.answer(_DISCOVERY, self._discover)
         collection.gaps += [f"the objects of {name} are missing: that API does not answer" for name in stale]
         for resource in resources:
             with self._noting_gap(collection, resource.name):
@@ -170,10 +190,12 @@ class Collector:
         if resource in self._silent:
             raise TimeoutError("timed out")
         count = len(collection.items)
-        if resource.is_namespaced:
+        if not resource.is_namespaced:
+            items = self._of_releases(resource, namespace)
+        elif resource in self._survey.used or self._survey.answer(resource, partial(self._is_used, resource)):
             items = self._listed(collection, resource, namespace)
         else:
-            items = self._of_releases(resource, namespace)
+            return
         try:
             for item in items:
                 collection.note_owner(item)
@@ -187,6 +209,14 @@ class Collector:
         has_items = len(collection.items) > count
         if has_items and (definition := get_object(self._api, f"{_DEFINITIONS}/{resource.name}")):
             collection.add(definition)
+
+    def _is_used(self, resource: _Resource) -> bool:
+        with suppress(AgentError, OSError):  # the cause may be an object of another namespace
+            page = self._api.call("GET", resource.path(), query={"limit": "1"}, accept=METADATA_LIST)
+            if not page["items"] and not page["metadata"].get("continue"):
+                return False
+        self._survey.used.add(resource)
+        return True
 
     def _is_saved(self, item: Json) -> bool:
         if (item["apiVersion"], item["kind"]) != ("v1", "PersistentVolumeClaim"):
@@ -213,14 +243,16 @@ class Collector:
 
     def _of_releases(self, resource: _Resource, namespace: str) -> Iterator[Json]:
         """Yield the cluster-wide objects that Helm has marked as those of a release in the namespace."""
-        if resource not in self._release_objects:
-            names = defaultdict(list)
-            for item in self._api.items(resource.path(), accept=METADATA_LIST, labelSelector=_MANAGED_BY_HELM):
-                names[claims.annotations_of(item).get(_RELEASE_NAMESPACE, "")].append(item["metadata"]["name"])
-            self._release_objects[resource] = names
-        for name in self._release_objects[resource].get(namespace, ()):
+        for name in self._survey.answer(resource, partial(self._release_objects, resource)).get(namespace, ()):
             if item := get_object(self._api, f"{resource.path()}/{quote(name, safe='')}"):
                 yield item
+
+    def _release_objects(self, resource: _Resource) -> dict[str, list[str]]:
+        """Return namespace -> names."""
+        names = defaultdict(list)
+        for item in self._api.items(resource.path(), accept=METADATA_LIST, labelSelector=_MANAGED_BY_HELM):
+            names[claims.annotations_of(item).get(_RELEASE_NAMESPACE, "")].append(item["metadata"]["name"])
+        return names
 
     def _add_volumes(self, collection: _Collection, namespace: str) -> None:
         for claim in collection.of_kind("PersistentVolumeClaim"):
@@ -229,9 +261,8 @@ class Collector:
             if volume and volume["spec"].get("claimRef", {}).get("namespace") == namespace:
                 collection.add(volume)
 
-    @cached_property
-    def _discovery(self) -> tuple[list[_Resource], list[str]]:
-        """The resources that store objects, the core group first, and the API versions that do not answer."""
+    def _discover(self) -> tuple[list[_Resource], list[str]]:
+        """Return the resources that store objects, the core group first, and the API versions that do not answer."""
         resources: dict[str, _Resource] = {}
         stale = []
         lists = [self._api.call("GET", path, accept=_DISCOVERY)["items"] for path in ("/api", "/apis")]

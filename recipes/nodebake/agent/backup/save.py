@@ -14,7 +14,7 @@ from functools import partial
 
 from nodebake.protocol.errors import AgentError
 
-from ..backup_store import bound_claims, catalog, lease, maintenance, proofs, session, target_status
+from ..backup_store import bound_claims, catalog, lease, maintenance, objects, proofs, session, target_status
 from ..backup_store.bound_claims import Claim
 from ..backup_store.session import Session
 from ..backup_store.target_status import TargetStatus
@@ -24,6 +24,7 @@ from ..kube.client import Api
 from . import node_client, schedule
 from .copy_from_node import CloneOrder
 from .moment import AnyOutcome, InstantOutcome, ObjectsOutcome, Outcome, Saver
+from .object_collector import Survey
 from .schedule import Job
 
 log = logging.getLogger(__name__)
@@ -75,11 +76,11 @@ def save(
     yield from (Outcome(name, None, problem, claim.result.last_good) for name, claim in missing.items())
 
 
-def make_due(system: System, name: str) -> None:
-    """Let the next scheduled run copy the claim NAMESPACE/CLAIM."""
+def make_due(system: System, names: Collection[str]) -> None:
+    """Let the next scheduled run copy the claims NAMESPACE/CLAIM."""
     with masters.connect(system, lease.USER) as api:
         for claim in bound_claims.read(api, True):
-            if _is_chosen(claim, [name]):
+            if _is_chosen(claim, names):
                 bound_claims.record_result(api, claim, replace(claim.result, attempted=0))
 
 
@@ -177,7 +178,7 @@ class _Running:
 def _run(opened: Session, jobs: Sequence[Job], due: Callable[[], list[Job]] = list) -> Iterator[AnyOutcome]:
     """Yield the outcomes of the jobs, and of those that become due meanwhile."""
     outcomes: queue.SimpleQueue[AnyOutcome] = queue.SimpleQueue()
-    waiting = list(jobs)
+    waiting = _with_shared_answers(opened, jobs)
     running: dict[str, _Running] = {}
     first_jobs = {job.namespace for job in jobs}
     slow_namespaces: set[str] = set()
@@ -210,6 +211,15 @@ def _run(opened: Session, jobs: Sequence[Job], due: Callable[[], list[Job]] = li
             raise
 
 
+def _with_shared_answers(opened: Session, jobs: Sequence[Job]) -> list[Job]:
+    """Ask once what each job would ask. Most namespaces still have the objects of their last moment."""
+    last_files = {moment.namespace: moment.objects for moment in opened.contents.index.moments}
+    names = {last_files.get(job.namespace, "") for job in jobs if job.saves_objects} - {""}
+    verified = objects.intact(opened.contents.target, names)
+    survey = Survey()
+    return [replace(job, survey=survey, verified=verified) for job in jobs]
+
+
 def _has_slot(running: Collection[_Running]) -> bool:
     return len(running) < _MAX_JOBS and sum(not started.is_long for started in running) < _SLOTS
 
@@ -232,8 +242,7 @@ def _work(opened: Session, job: Job, report: Callable[[AnyOutcome], None]) -> No
                 target_status.update(api, moments=session.last_moments(opened.contents))
         is_due = job.is_thorough or (job.has_maintenance and maintenance.is_due(opened.contents, job.namespace))
         if is_due and not opened.should_end.is_set():
-            present = [claim for claim in bound_claims.read(api, True) if claim.namespace == job.namespace]
-            unfinished = {claim.uid: claim.result.unfinished_since for claim in present}
+            unfinished = {claim.uid: bound_claims.present_result(api, claim).unfinished_since for claim in job.covered}
             work = partial(
                 maintenance.of_namespace, opened.contents, job.namespace, unfinished, is_thorough=job.is_thorough
             )

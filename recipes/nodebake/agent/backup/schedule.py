@@ -20,6 +20,7 @@ from ..etcd import backup_target
 from ..host import generations
 from . import namespace_restores, object_collector
 from .copy_from_node import CloneOrder
+from .object_collector import Survey
 
 _RETRY_S = 3600
 
@@ -40,6 +41,8 @@ class Job:
         is_thorough: Read all data in that check, whether it is due or not.
         before: The number of the generation that an update is about to install, or None.
         clone_order: The clones that this update keeps, or None.
+        survey: The answers about the whole cluster, which the jobs of one run share.
+        verified: The files of saved objects that this run has found intact.
     """
 
     namespace: str
@@ -53,6 +56,8 @@ class Job:
     is_thorough: bool = False
     before: int | None = None
     clone_order: CloneOrder | None = None
+    survey: Survey | None = None
+    verified: Collection[str] = ()
 
 
 def everything(session: Session) -> list[Job]:

@@ -6,7 +6,7 @@ import json
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 
 from nodebake.protocol.backups import claims
@@ -14,7 +14,7 @@ from nodebake.protocol.backups.claims import Coverage, Method
 from nodebake.protocol.typed_json import Reader, UnreadableRecord
 from nodebake.protocol.types import Json
 
-from ..kube.client import MERGE, Api, ApiError
+from ..kube.client import MERGE, Api, ApiError, get_object
 from ..kube.resources import VOLUMES
 from ..volumes.directory import LocalVolume
 
@@ -114,6 +114,12 @@ def refreshed(api: Api, claim: Claim) -> Claim:
     """Return a claim with its present volume and pods."""
     volume = api.call("GET", f"{VOLUMES}/{claim.volume['metadata']['name']}")
     return _claim(claim.manifest, volume, _Pods(_pods(api, claim.namespace), [claim.manifest]), True)
+
+
+def present_result(api: Api, claim: Claim) -> Result:
+    """Return the result that a claim has now, even if its volume was deleted."""
+    volume = get_object(api, f"{VOLUMES}/{claim.volume['metadata']['name']}")
+    return replace(claim, volume=volume).result if volume else Result()
 
 
 def record_result(api: Api, claim: Claim, result: Result) -> None:

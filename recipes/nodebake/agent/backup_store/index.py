@@ -16,7 +16,7 @@ import threading
 import time
 import uuid
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
@@ -32,6 +32,7 @@ from .repository import REMEDY, Taken
 _FILE = re.compile(r"index/([0-9a-f]{8})-([0-9]{10})")
 _SNAPSHOT = re.compile(r"snapshots/([0-9a-f]{64})")  # files with other names are unfinished uploads
 _OF_REPOSITORY = re.compile(r"(restic-[0-9a-f]{8}|claims-[0-9a-f]{8}/[0-9a-f-]{36})/(.+)")
+_OUTDATED = 8  # files that one run of rclone deletes together
 UNREADABLE = ".unreadable-"  # in the new name of a repository that nothing could open
 
 
@@ -108,6 +109,8 @@ class Index:
         earlier: The ID of each snapshot in the cluster's repositories -> `run` when it was first seen. This orders
             the copies that version 0.4.0 has written before an update, and after a rollback.
         awaited: The repositories whose first copy has not arrived. No control plane vouches for their snapshots.
+        pruned: The name of a claim's repository -> the time at which it last had no unused data. A repository that
+            may have gained some since then has no entry.
     """
 
     id: str
@@ -118,6 +121,7 @@ class Index:
     damaged: dict[str, float] = field(default_factory=dict)
     earlier: dict[str, int] = field(default_factory=dict)
     awaited: list[str] = field(default_factory=list)
+    pruned: dict[str, float] = field(default_factory=dict)
 
     def entries(self) -> Iterator[tuple[Moment, Entry]]:
         """Yield all copies, the oldest first."""
@@ -127,6 +131,14 @@ class Index:
         """Return the index with a new moment, or with a later state of a moment."""
         moments = {other.run: other for other in (*self.moments, moment)}
         return replace(self, run=max(self.run, moment.run), moments=[moments[run] for run in sorted(moments)])
+
+    def with_garbage(self, names: Container[str]) -> Index:
+        """Return the index in which these repositories need pruning."""
+        return replace(self, pruned={name: since for name, since in self.pruned.items() if name not in names})
+
+    def with_pruned(self, name: str) -> Index:
+        """Return the index in which a repository needs no pruning."""
+        return replace(self, pruned={**self.pruned, name: time.time()})
 
 
 _INDEX = Reader(Index, "the index of the backup target", REMEDY)
@@ -164,6 +176,7 @@ class Contents:
         # The files of a retired key count as older, because a thief could forge them.
         self._versions = [(key, match[0]) for key in self.keys for match in versions if match[1] == key.digest]
         self._first_file = ""
+        self._has_notes = False
         self.index = self._read_newest() or Index(str(uuid.uuid4()), time.time())
         self._last_run = self.index.run
 
@@ -193,6 +206,17 @@ class Contents:
             raise AgentError("cannot change the backup target without a lease")
         self.lease.require()
 
+    def note(self, changed: Callable[[Index], Index]) -> None:
+        """Make a change whose loss would only repeat some work. The next change() or store_notes() stores it."""
+        with self._lock:
+            self.index = changed(self.index)
+            self._has_notes = True
+
+    def store_notes(self) -> None:
+        """Store the index if note() has changed it."""
+        if self._has_notes:
+            self.change(lambda index: index)
+
     def change(self, changed: Callable[[Index], Index]) -> None:
         """Store the index that a function makes of the present one."""
         with self._lock:
@@ -206,11 +230,13 @@ class Contents:
                 file.write_bytes(sealed.seal(self.target.system, key.text, json.dumps(index, default=vars).encode()))
                 self.target.upload(file, name)
             self.index = index
+            self._has_notes = False
             self._versions.append((key, name))
             # A disk that is unplugged can lose the last writes. So the file of an earlier lease stays too.
             outdated = [version for version in self._versions[:-2] if version[1] != self._first_file]
-            self.target.delete([name for _, name in outdated])
-            self._versions = [version for version in self._versions if version not in outdated]
+            if len(outdated) >= _OUTDATED:
+                self.target.delete([name for _, name in outdated])
+                self._versions = [version for version in self._versions if version not in outdated]
 
     def _read_newest(self) -> Index | None:
         with tempfile.TemporaryDirectory() as folder:

@@ -10,7 +10,6 @@ import time
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 from datetime import UTC, datetime
-from functools import partial
 
 from nodebake.protocol.errors import AgentError
 
@@ -28,6 +27,7 @@ CLUSTER = ""  # instead of a namespace: the cluster's repository, and all that n
 _DAY_S = 24 * 3600
 _PARTS = 28  # a daily check reads one of them
 _SHORT = 0.15  # of a mounted target. With less free space beside the reserve, copies expire at once and not daily
+_PRUNING_S = 7 * _DAY_S  # also without a known cause, because a node can add data that no snapshot needs
 _UNFINISHED_S = 3 * _DAY_S  # for so long, the data of an unfinished copy waits for the next attempt
 
 
@@ -76,11 +76,16 @@ def of_namespace(contents: Contents, namespace: str, unfinished: dict[str, float
     for name in intact:  # first, because a snapshot without an entry could be taken for a lost one
         expired = [snapshot for snapshot in contents.snapshots(name) if (name, snapshot) not in listed]
         _delete_snapshots(contents, name, expired)
-    contents.change(partial(_with_moments, namespace, kept, is_checked))
+    # An operator, or an interrupted maintenance, may have deleted snapshots too.
+    shrunk = {name for name in intact if _listed_snapshots(contents, name) - contents.snapshots(name)}
+    record = contents.note if kept == _moments(contents.index, namespace) else contents.change
+    record(lambda index: _with_moments(namespace, kept, is_checked, index).with_garbage(shrunk))
     for name in intact:
-        is_awaited = time.time() - unfinished.get(name.partition("/")[2], 0) < _UNFINISHED_S
+        unfinished_since = unfinished.get(name.partition("/")[2], 0)
+        is_awaited = time.time() - unfinished_since < _UNFINISHED_S
+        has_garbage = unfinished_since or abs(time.time() - contents.index.pruned.get(name, 0)) > _PRUNING_S
         try:
-            if is_short(contents.target) or not is_awaited:
+            if is_short(contents.target) or (has_garbage and not is_awaited):
                 prune(contents, repositories[name])
         except AgentError as error:
             errors[name] = error
@@ -104,6 +109,7 @@ def of_cluster(contents: Contents, claim_uids: Collection[str], *, is_thorough: 
             contents.target.rclone("delete from", "purge", contents.target.path(f"{name}/"))
             del contents.files[name]
     awaited = [name for name in contents.index.awaited if contents.files.get(name)]
+    contents.note(lambda index: index.with_garbage(index.pruned.keys() - contents.files.keys()))
     contents.change(lambda index: replace(index, awaited=awaited, checked={**index.checked, CLUSTER: time.time()}))
     # After the loss of an index, any file may belong to one of the recovered copies.
     if all(entry.taken.doubt != catalog.UNLISTED for _, entry in contents.index.entries()):
@@ -130,7 +136,8 @@ def read_the_rest(contents: Contents) -> list[str]:
                 problems.append(f"the repository {repository.name} of a retired key is damaged")
         except AgentError as error:
             problems.append(error.problem)
-    for name in sorted({moment.objects for moment in contents.index.moments} - {""}):
+    names = {moment.objects for moment in contents.index.moments} - {""}
+    for name in sorted(names - objects.intact(contents.target, names)):
         try:
             objects.load(contents.target, name)
         except AgentError as error:
@@ -153,6 +160,8 @@ def prune(contents: Contents, repository: Repository) -> None:
         repository.run("prune", "--quiet")
     elif (spare_mib := (space.free - RESERVE) // 2 >> 20) > 0:
         repository.run("prune", "--quiet", f"--max-repack-size={spare_mib}M")
+    if not is_short(repository.target):  # otherwise the repacking may be incomplete
+        contents.note(lambda index: index.with_pruned(repository.name))
 
 
 def _repositories(contents: Contents, namespace: str) -> dict[str, Repository]:
@@ -181,6 +190,8 @@ def _delete_snapshots(contents: Contents, name: str, ids: Iterable[str]) -> None
     """Delete files, as `restic forget` does. That command needs room for a lock, and cannot delete a damaged file."""
     files = {f"snapshots/{snapshot}" for snapshot in ids}
     contents.require_lease()
+    if files:
+        contents.note(lambda index: index.with_garbage([name]))
     contents.target.delete([f"{name}/{file}" for file in files])
     contents.files[name] = contents.files[name] - files
 

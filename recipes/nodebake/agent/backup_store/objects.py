@@ -10,9 +10,10 @@ import hmac
 import json
 import logging
 import tempfile
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import batched
 from pathlib import Path
 
 from nodebake.protocol import paths
@@ -28,6 +29,7 @@ log = logging.getLogger(__name__)
 
 _FOLDER = "objects"
 _ENDING = ".json.gz.age"
+_BATCH = 64  # files of at most a megabyte. The temporary directory may be in memory
 
 
 @dataclass(frozen=True)
@@ -67,8 +69,11 @@ class Objects:
     states: Mapping[str, State] = field(default_factory=dict)
 
 
-def save(target: Target, objects: Objects) -> str:
-    """Upload objects unless the target has an intact file with them. Return the file's name, or raise AgentError."""
+def save(target: Target, objects: Objects, verified: Container[str] = ()) -> str:
+    """Upload objects unless the target has an intact file with them. Return the file's name, or raise AgentError.
+
+    `verified` is a result of intact() from the same run.
+    """
     key = _keys(target.system)[0]
     document = {
         "apiVersion": "v1",
@@ -79,8 +84,10 @@ def save(target: Target, objects: Objects) -> str:
     }
     content = json.dumps(document, default=vars, sort_keys=True, separators=(",", ":")).encode()
     name = _name(key, content)
+    if name in verified:
+        return name
     with tempfile.TemporaryDirectory() as folder:
-        if stored := target.download_if_present(f"{_FOLDER}/{name}", Path(folder)):
+        for stored in target.download_present([f"{_FOLDER}/{name}"], Path(folder)):
             with suppress(AgentError):
                 _open(target.system, stored)
                 return name
@@ -89,6 +96,21 @@ def save(target: Target, objects: Objects) -> str:
         file.write_bytes(sealed.seal(target.system, key, content))
         target.upload(file, f"{_FOLDER}/{name}")
     return name
+
+
+def intact(target: Target, names: Collection[str]) -> set[str]:
+    """Read many small files with few runs of rclone, and return the names of the intact ones.
+
+    Nothing is known about the other files. save() and load() read each of them again, and report the reason.
+    """
+    found = set()
+    for batch in batched((f"{_FOLDER}/{name}" for name in names), _BATCH, strict=False):
+        with tempfile.TemporaryDirectory() as folder, suppress(AgentError, OSError):
+            for file in target.download_present(batch, Path(folder), "--max-size=1M"):
+                with suppress(AgentError):
+                    _open(target.system, file)
+                    found.add(file.name)
+    return found
 
 
 def load(target: Target, name: str) -> Objects:

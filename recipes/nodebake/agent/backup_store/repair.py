@@ -29,6 +29,7 @@ def prepare(contents: Contents, repository: Repository, *, is_unfinished: bool) 
     if "config" in files:
         if not (is_unfinished or _is_locked(contents, repository) or repository.name in contents.index.damaged):
             return
+        contents.note(lambda index: index.with_garbage([repository.name]))
         try:
             unlock(contents, repository)
             repository.run("repair", "index", "--quiet")
@@ -44,6 +45,7 @@ def prepare(contents: Contents, repository: Repository, *, is_unfinished: bool) 
         contents.change(lambda index: replace(index, awaited=[*index.awaited, repository.name]))
     repository.run("init", "--quiet")
     contents.files[repository.name] = {"config"}
+    contents.note(lambda index: index.with_pruned(repository.name))
 
 
 def unlock(contents: Contents, repository: Repository) -> None:

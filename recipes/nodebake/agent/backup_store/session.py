@@ -10,7 +10,7 @@ import logging
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -77,6 +77,8 @@ def writing(system: System, *, is_scheduled: bool = False) -> Iterator[Session]:
             raise
         _publish(api, contents, status)
         yield Session(system, api, contents, own_lease.should_end)
+        with suppress(AgentError, OSError):  # the next run then repeats the checks
+            contents.store_notes()
         target_status.update(api, written=time.time(), **_facts(status, contents))
 
 

@@ -12,7 +12,7 @@ import os
 import re
 import shutil
 import tempfile
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -92,11 +92,12 @@ class Target:
         """Fetch a file, which the caller must verify."""
         self.rclone("download from", "copyto", "--ignore-times", self.path(name), str(file))
 
-    def download_if_present(self, name: str, folder: Path) -> Path | None:
-        """Fetch a file into an empty directory, with one run of rclone. Return its path, or None if it is missing."""
-        path = f"{identity(self.system).cluster}/{name}"
-        self.rclone("download from", "copy", f"--include=/{path}", "target:", str(folder))
-        return folder / path if (folder / path).exists() else None
+    def download_present(self, names: Iterable[str], folder: Path, *options: str) -> list[Path]:
+        """Fetch the files that exist into an empty directory, with one run of rclone, and return their paths."""
+        files = [f"{identity(self.system).cluster}/{name}" for name in names]
+        selection = [f"--include=/{file}" for file in files]
+        self.rclone("download from", "copy", *options, *selection, "target:", str(folder))
+        return [folder / file for file in files if (folder / file).exists()]
 
     def read(self, name: str) -> str:
         """Return the text of a small file without its surrounding white space, or "" if the file is missing."""

@@ -52,8 +52,7 @@ def after_restore(system: System, names: Collection[str]) -> bool:
 
 
 def _copy_claims(system: System, names: Collection[str]) -> bool:
-    for name in names:
-        save.make_due(system, name)
+    save.make_due(system, names)
     _wait_for_pods(system, names)
     is_complete = True
     for outcome in save.save(system, names):
