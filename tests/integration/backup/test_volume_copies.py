@@ -361,6 +361,65 @@ def test_expired_copies_and_objects_leave_a_bucket(bucket_site: Site) -> None:
 
 
 @long
+def test_a_check_prunes_only_the_repositories_that_may_have_unused_data(disk_site: Site) -> None:
+    def is_pruned() -> bool:
+        return any(" prune " in line for line in site.commands_of(lambda: problems.extend(save.check(site.system))))
+
+    site = disk_site
+    problems: list[str] = []
+    directory = site.claim("shop/files", "sh -c 'tar -C {0} -c . && test ! -e {0}/fail'")
+    first = site.save("shop/files")
+    assert not is_pruned()
+
+    (directory / "fail").touch()
+    site.fail("shop/files")
+    (directory / "fail").unlink()
+    site.save("shop/files")
+    assert is_pruned() and not is_pruned()
+
+    site.restic(first, "backup", str(directory))  # as by a run that was killed before it wrote the index
+    assert is_pruned() and not is_pruned()
+
+    site.let_pass(8 * 24)
+    assert is_pruned() and not is_pruned() and problems == []
+
+
+@long
+def test_an_unchanged_namespace_needs_one_run_of_rclone_and_damaged_objects_are_replaced(site: Site) -> None:
+    def back_up() -> None:
+        assert [outcome.describe() for outcome in save.save(site.system) if outcome.problem] == []
+
+    for namespace in ("blog", "shop"):
+        site.claim(f"{namespace}/files")
+    back_up()
+    files = {moment.namespace: f"objects/{moment.objects}" for moment in site.index().moments}
+    # The objects of kube-system change with each run, because they include the status of the target.
+    assert sum("/rclone " in line for line in site.commands_of(back_up)) <= 7 + len(files) * 9 / 8
+    assert len(site.sizes("index/*")) <= 10
+
+    site.overwrite(files["blog"])
+    site.delete(files["shop"])
+    assert len(save.check(site.system)) == 2
+    back_up()
+    assert save.check(site.system) == []
+
+
+@long
+def test_a_repository_that_cannot_be_created_stops_only_its_own_claim(disk_site: Site, monkeypatch) -> None:
+    site = disk_site
+    for name in ("blog/files", "shop/broken", "shop/files", "wiki/files"):
+        site.claim(name)
+    [uid] = [claim.uid for claim in bound_claims.read(site.plane.admin, True) if claim.name == "shop/broken"]
+    obstacle = site.top / repository.Key(site.key.strip()).of_claim(Mock(), uid).name
+    write_atomic(obstacle, "not a directory")
+    problems = site.scheduled_run()
+    assert "restic init failed" in problems.pop("shop/broken") and list(problems.values()) == ["", "", ""]
+    assert [name.partition("/")[2] for name in site.index().awaited] == [uid]
+    obstacle.unlink()
+    site.save("shop/broken")
+
+
+@long
 def test_a_missing_or_full_target_loses_nothing(site: Site) -> None:
     directory = site.claim("shop/files")
     first = site.save("shop/files")

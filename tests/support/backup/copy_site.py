@@ -6,7 +6,7 @@ import os
 import subprocess
 import tarfile
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -198,7 +198,8 @@ class Site:
                 for moment in index.moments
             ]
             checked = {name: time - seconds for name, time in index.checked.items()}
-            return replace(index, begun=index.begun - seconds, moments=moments, checked=checked)
+            pruned = {name: time - seconds for name, time in index.pruned.items()}
+            return replace(index, begun=index.begun - seconds, moments=moments, checked=checked, pruned=pruned)
 
         with session.writing(self.system) as opened:
             opened.contents.change(older)
@@ -216,6 +217,15 @@ class Site:
     def delete(self, *names: str) -> None:
         with backup_target.attached(self.system) as target:
             target.delete(names)
+
+    def commands_of(self, action: Callable[[], object]) -> list[str]:
+        """Return the command lines of the control plane's programs during an action."""
+        log = self.folder / "commands"
+        log.write_text("")
+        logging = ["sh", "-c", f'echo "$*" >>{log}; exec "$@"', "sh"]
+        backup_programs.configure(self.system, self.target, self.programs, *logging, *self.prefix)
+        action()
+        return log.read_text().splitlines()
 
     def warnings(self) -> str:
         return "\n".join(status.state(self.system).warnings)

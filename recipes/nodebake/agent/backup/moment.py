@@ -189,8 +189,7 @@ class Saver:
         limit = setting(claims.limit, self._job.manifest)
         # The other claims, or the wait for the lease, may have taken hours.
         claim = bound_claims.refreshed(self._api, claim)
-        name = self._contents.keys[-1].of_claim(self._contents.target, claim.uid).name
-        repository = catalog.repository_named(self._contents, name)
+        repository = catalog.current_repository(self._contents, claim.uid)
         repair.prepare(self._contents, repository, is_unfinished=bool(claim.result.unfinished_since))
         unfinished = replace(claim.result, unfinished_since=claim.result.unfinished_since or time.time())
         bound_claims.record_result(self._api, claim, unfinished)  # this process may be killed
@@ -198,7 +197,8 @@ class Saver:
         tags = {"claim": claim.name, "uid": claim.uid, "node": instant.node_of(claim)}
         tags["directory"] = command.directory if command else ""
         entries = self._contents.index.entries()
-        siblings = {entry.repository for moment, entry in entries if moment.namespace == claim.namespace} - {name}
+        siblings = {entry.repository for moment, entry in entries if moment.namespace == claim.namespace}
+        siblings.discard(repository.name)
         return Order(claim, repository, tags, self._parent(claim, repository), limit, tuple(sorted(siblings)))
 
     def _parent(self, claim: Claim, repository: Repository) -> Taken | None:
@@ -237,7 +237,7 @@ class Saver:
 
     def _succeeded(self, claim: Claim) -> Outcome:
         copies = self._copies(claim)
-        result = result_for(claim, catalog.listed_copies(self._contents, claim.namespace))
+        result = result_for(claim, catalog.listed_copies(self._contents, claim.name))
         last_good = result.last_good
         if not last_good or (copies[-1].is_empty and claim.result.last_good):  # version 0.4.0 may have written it
             last_good = claim.result.last_good
@@ -258,7 +258,7 @@ class Saver:
         return Outcome(claim.name, None, str(error), claim.result.last_good)
 
     def _copies(self, claim: Claim) -> list[Copy]:
-        return [copy for copy in catalog.listed_copies(self._contents, claim.namespace) if copy.uid == claim.uid]
+        return [copy for copy in catalog.listed_copies(self._contents, claim.name) if copy.uid == claim.uid]
 
 
 def _entry(order: Order, began: float, taken: Taken) -> Entry:

@@ -97,9 +97,12 @@ def instants(index: Index) -> dict[int, Instant]:
     return {moment.run: moment.instant for moment in index.moments}
 
 
-def listed_copies(contents: Contents, namespace: str | None = None) -> list[Copy]:
-    """Return the copies in the index whose snapshots exist, the oldest first. This does not ask the target."""
-    entries = [pair for pair in contents.index.entries() if namespace in (None, pair[0].namespace)]
+def listed_copies(contents: Contents, scope: str | None = None) -> list[Copy]:
+    """Return the copies in the index whose snapshots exist, the oldest first. This does not ask the target.
+
+    `scope` is a namespace, or NAMESPACE/CLAIM, or None for all copies.
+    """
+    entries = [pair for pair in contents.index.entries() if scope in (None, pair[0].namespace, pair[1].claim)]
     snapshots = {name: contents.snapshots(name) for name in {entry.repository for _, entry in entries}}
     present = [(moment, entry) for moment, entry in entries if entry.taken.snapshot in snapshots[entry.repository]]
     return [copy_of(contents, moment, entry) for moment, entry in present]
@@ -131,6 +134,11 @@ def repository_named(contents: Contents, name: str) -> Repository:
     [key] = [key for key in contents.keys if key.digest == digest_in(name)]
     repository = key.of_claim(contents.target, name.partition("/")[2])
     return replace(repository, stop=contents.lease.should_end if contents.lease else None)
+
+
+def current_repository(contents: Contents, uid: str) -> Repository:
+    """Return the repository for the next copy of the claim with this UID."""
+    return repository_named(contents, contents.keys[-1].of_claim(contents.target, uid).name)
 
 
 def recovered(contents: Contents) -> tuple[list[Moment], dict[str, RepositoryError]]:
