@@ -14,13 +14,18 @@ from nodebake.protocol.artifacts.installer_settings import DiskRule
 
 
 def listing(machine: Machine, disks: Sequence[Disk], remark: Callable[[Disk], str] = lambda _: "") -> str:
-    """Return the memory, interfaces and disks. `remark` may say why a disk is ruled out."""
+    """Return the memory, interfaces, disks and unusable controllers. `remark` may say why a disk is ruled out."""
     lines = [f"This machine has {machine.memory_mib} MiB of memory, and these interfaces and disks:"]
     lines += [f"  {interface}" for interface in machine.interfaces]
     for disk in disks:
         if (disk.content, disk.label) != (Content.MEDIA, "cidata"):
             lines.append(f"  {disk}: {disk.summary}" + (f" [{remark(disk)}]" if remark(disk) else ""))
             lines += [f"     {disk.port}"] if disk.port else []
+    if machine.unusable:
+        lines.append("These network or storage controllers cannot be used:")
+        lines += [f"  {controller}" for controller in machine.unusable]
+        remedies = dict.fromkeys(controller.remedy for controller in machine.unusable)
+        lines += [f"  -> {remedy}. Then build again: doit" for remedy in remedies]
     return "\n".join(lines)
 
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from nodebake.installer import drivers
 from nodebake.installer.policy import REBUILD, refusal
 from nodebake.installer.seed import Seed
 from nodebake.protocol.errors import AgentError
@@ -23,6 +25,7 @@ class Machine(NamedTuple):
 
     Attributes:
         clock: Seconds since 1970.
+        unusable: The network and storage controllers without a running driver.
     """
 
     arch: str
@@ -30,6 +33,7 @@ class Machine(NamedTuple):
     serial: str
     clock: float
     memory_mib: int
+    unusable: Sequence[drivers.Controller] = ()
 
     @classmethod
     def observe(cls) -> Machine:
@@ -38,7 +42,7 @@ class Machine(NamedTuple):
             serial = Path("/sys/class/dmi/id/product_serial").read_text(errors="replace").rstrip("\n")
         arch = "arm64" if os.uname().machine == "aarch64" else "amd64"
         memory_mib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") >> 20
-        return cls(arch, scan(Path("/"), bring_up=True), serial, time.time(), memory_mib)
+        return cls(arch, scan(Path("/"), bring_up=True), serial, time.time(), memory_mib, drivers.scan())
 
     def check_architecture(self, seed: Seed) -> None:
         """Raise AgentError if the seed is for another kind of processor."""
