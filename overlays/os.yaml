@@ -69,6 +69,7 @@ removed:
   - usr/lib/*/gconv
   - usr/lib/binfmt.d/python*
   - usr/lib/linux-image-*
+  - usr/lib/modules/*/dtb
   - usr/lib/udev/hwdb.d
   - usr/sbin/xfs_scrub*
   - usr/lib/systemd/system-generators/systemd-ssh-generator # would offer SSH on vsock

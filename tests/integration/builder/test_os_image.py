@@ -16,9 +16,10 @@ import pytest
 from nodebake.builder.artifacts.operating_system import image, media
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.artifacts.operating_system.tree import Definition
+from nodebake.builder.model.cluster import Arch
 from nodebake.builder.render import overlays
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.debian import runtime
+from nodebake.builder.sources.debian import metadata, runtime
 from nodebake.builder.sources.debian.packages import SECTION
 from nodebake.builder.sources.debian.versions import debian_versions
 from nodebake.builder.sources.records import read_fetched
@@ -179,3 +180,23 @@ def test_the_image_for_arm64_with_an_extra_package(baked: Project, unsquashfs: l
         "usr/lib/nodebake/esp/EFI/BOOT/BOOTAA64.EFI",
         "usr/sbin/irqbalance",
     }
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("arch", ["amd64", "arm64"])
+def test_the_image_with_the_backports_kernel(arch: Arch, unsquashfs: list[str], tmp_path: Path) -> None:
+    """Debian splits that kernel into several packages, and keeps none of its files in /boot."""
+    cluster = samples.ha(kernel="backports")
+    host = BuildHost(build=TEST_CACHE, progress=Lines(), choices=StateFile(tmp_path / "lock"))
+    system = image.obtain(cluster, arch, host)
+    assert missing_for_servers(system, unsquashfs) == set()
+    paths = modes_in(system, unsquashfs)
+    assert f"boot/config-{system.version.rpartition('-')[0]}" in paths
+    assert "usr/lib/firmware/rtl_nic/rtl8127a-1.fw" in paths
+    assert [path for path in paths if "vmlinuz" in path or path.endswith(".dtb")] == []
+    assert "nouveau" in image.left_out_modules(cluster, arch, host)
+    assert media.suits_network_boot(system)
+    backports = [item for item in metadata.read(system.packages, host.cache) if "~bpo" in item.file.origin.version]
+    with_files = [package for package in backports if package.source.name != f"linux-signed-{arch}"]
+    assert {package.source.name for package in with_files} == {"linux", "linux-base", "firmware-nonfree"}
+    assert all(package.licenses for package in with_files)

@@ -24,7 +24,7 @@ from nodebake.builder.model.cluster import Cluster, DownloadHost
 from nodebake.builder.model.files import Origin
 from nodebake.builder.site.context import Build, SharedWork
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.debian import apt, mirrors, packages, versions
+from nodebake.builder.sources.debian import apt, mirrors, packages, pending, versions
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.http.download import WrongBytes
 from nodebake.builder.sources.http.http_client import NotServed
@@ -682,3 +682,84 @@ def test_the_dependencies_of_own_files_are_locked_for_other_build_hosts(world: W
     for host in ("admin", "colleague"):
         assert obtain(host, "agent.deb", "common.deb") == ["libc", "liblua"]
     assert len(world.build_host().choices.section(packages.SECTION)) == 1
+
+
+def publish_kernels(world: World, release: str = "7.3", **options: Any) -> None:
+    """Publish a kernel in Debian 13, and a split kernel in backports beside other newer packages."""
+    backports = Archive(world.archive.root, world.archive.key)
+    for archive, suffix in ((world.archive, ""), (backports, ".1~bpo13+1")):
+        archive.add("linux-base", f"4{suffix}")
+        archive.add("linux-sysctl-defaults", f"4{suffix}", Source="linux-base")
+        archive.add("firmware-realtek", f"2025{suffix}", Source="firmware-nonfree")
+    world.archive.add("linux-image-amd64", "6.12-1", Source="linux-signed-amd64", Depends="linux-base, libc")
+    world.archive.publish()
+    needs = f"linux-modules-{release}, linux-base (>> 4), libc"
+    backports.add("linux-image-amd64", f"{release}-1~bpo13+1", Source="linux-signed-amd64 (7+1)", Depends=needs)
+    backports.add(f"linux-modules-{release}", f"{release}-1~bpo13+1", Source="linux")
+    backports.add("libc", "2~bpo13+1")
+    backports.add("novelty", "1~bpo13+1")
+    backports.publish(apt.BACKPORTS, **options)
+
+
+def lock_kernel(world: World, *extras: str, refresh: bool = False) -> Request:
+    names = ["linux-image-amd64", "linux-sysctl-defaults", "firmware-realtek", *extras]
+    request = Request.of(names, "backports", "amd64")
+    cluster = world.cluster(kernel="backports")
+    versions.choose([request], [], cluster, world.build_host(), refresh=refresh, check=world.check)
+    return request
+
+
+@needs_apt
+def test_only_the_kernel_and_its_firmware_come_from_backports(world: World) -> None:
+    publish_kernels(world)
+    request = lock_kernel(world)
+    debs = packages.obtain_request(request, world.cluster(kernel="backports"), world.build_host("colleague"))
+    assert {deb.origin.component: deb.origin.version for deb in debs} == {
+        "firmware-realtek": "2025.1~bpo13+1",
+        "libc": "1.2+deb13u2",
+        "linux-base": "4.1~bpo13+1",
+        "linux-image-amd64": "7.3-1~bpo13+1",
+        "linux-modules-7.3": "7.3-1~bpo13+1",
+        "linux-sysctl-defaults": "4",
+    }
+    with pytest.raises(apt.Unresolvable, match="novelty"):
+        lock_kernel(world, "novelty")
+    assert "linux-image-amd64_6.12-1_amd64.deb" in world.obtain("linux-image-amd64", kernel="backports")
+
+
+@needs_apt
+def test_a_newer_backports_kernel_is_reported_but_not_taken(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SOURCE_DATE_EPOCH", "1")  # a package that is published again keeps its bytes
+    publish_kernels(world)
+    request = lock_kernel(world)
+    cluster = world.cluster(kernel="backports")
+    assert not list(pending.updates(cluster, world.build_host()))
+    publish_kernels(world, "7.4")
+    lock_kernel(world)
+    assert list(pending.updates(cluster, world.build_host())) == [
+        ("linux-image-amd64", "amd64", "7.3-1~bpo13+1", "7.4-1~bpo13+1", True)
+    ]
+    world.archive.add("libc", "1.3")  # not a security fix
+    world.archive.publish()
+    pending.warn_about_fixes(cluster, world.build_host(), "update")
+    assert "security fixes for linux-image-amd64." in str(world.progress.warning_log.entries[-1])
+    with pytest.raises(BakeError, match=r"(?s)does not list .*linux-image-amd64 7\.3.*os=current"):
+        packages.obtain_request(request, cluster, world.build_host("colleague"))
+    lock_kernel(world, refresh=True)
+    assert versions.debian_versions(world.build_host().choices, "")["amd64/linux-image-amd64"] == "7.4-1~bpo13+1"
+
+
+@needs_apt
+def test_the_backports_kernel_needs_a_current_and_signed_index(world: World, keys: tuple[Key, Key]) -> None:
+    with pytest.raises(BakeError, match=r"(?s)cannot read trixie-backports.*`downloads.debianMirror`"):
+        lock_kernel(world)
+    suites = world.archive.root / "dists"
+    shutil.copytree(suites / apt.SUITE, suites / apt.BACKPORTS)  # would silently give the standard kernel
+    with pytest.raises(BakeError, match=r"cannot read trixie-backports.*another index"):
+        lock_kernel(world)
+    publish_kernels(world, key=keys[1])
+    with pytest.raises(BakeError, match="signature is not Debian's"):
+        lock_kernel(world)
+    publish_kernels(world, until="Fri, 02 Jan 2026")
+    with pytest.raises(BakeError, match=r"(?s)expired on 2026-01-02.*`downloads.debianMirror`.*trixie-backports"):
+        lock_kernel(world, refresh=True)

@@ -15,8 +15,8 @@ from nodebake.agent.status.first_boot import STEPS
 from nodebake.builder.lab.host import wait
 from nodebake.protocol import paths
 from tests.conftest import Project
-from tests.lab.harness import updates
-from tests.lab.harness.checks import get
+from tests.lab.harness import updates, workload
+from tests.lab.harness.checks import apply, get
 from tests.lab.harness.container import Container
 from tests.lab.harness.lab import Lab
 from tests.lab.harness.scenario import switched_on, temporary_baker, wait_healthy
@@ -274,3 +274,30 @@ def test_a_rollback_returns_to_the_other_slot(site: Site) -> None:
     site.expect(f"starting slot {old}")
     site.assert_ends("finished rolling back", old)
     assert site.has_tree() != had_tree
+
+
+def test_an_update_to_the_backports_kernel_and_back(site: Site, subtests: pytest.Subtests) -> None:
+    def check_kernel_and_pod(*, is_backport: bool) -> None:
+        assert ("~bpo" in site.worker.run("uname -v").stdout) == is_backport
+        site.worker.run("findmnt --types xfs --options prjquota / && dmesg | grep 'Secure boot enabled'")
+        url = f"http://{site.plane.node.address}:{workload.PORT}"  # leads through the pod network
+        wait(lambda: WORKER in site.plane.run("curl", "-sm5", url).stdout, 300, "the pod answers", 5)
+        # Since Linux 6.17, containerd's AppArmor profile has denied Unix sockets and signals on some systems.
+        script = "busybox logger socket; busybox sleep 99 & kill $! && busybox cat /proc/self/attr/current"
+        output = site.lab.kubectl("exec", "deployment/web", "--", "/bin/sh", "-c", script).stdout
+        assert output == "cri-containerd.apparmor.d (enforce)\n"
+        site.worker.run("! dmesg | grep 'DENIED.*cri-containerd' >&2")
+
+    old, new = site.slots()
+    updates.carry(site.plane, updates.build(site.lab, site.project, "operatingSystem: {kernel: backports}"))
+    plan = site.start()
+    assert "worker-1: reboots; operating system" in plan, plan
+    site.expect(f"starting slot {new}")
+    site.assert_ends("finished", new)
+    apply(site.lab, *workload.web_deployment())
+    with subtests.test("backports"):  # the way back is tested in any case
+        check_kernel_and_pod(is_backport=True)
+    site.start("nodebake update rollback")
+    site.expect(f"starting slot {old}")
+    site.assert_ends("finished rolling back", old)
+    check_kernel_and_pod(is_backport=False)

@@ -42,7 +42,7 @@ _LINKS = {
     "operatingSystem.disks": "machines.md#disks",
     "operatingSystem.installDisk": "machines.md#disk-selection",
     "operatingSystem.type": "machines.md#operating-system",
-    "operatingSystem.kernel": "machines.md#real-time-kernel",
+    "operatingSystem.kernel": "machines.md#other-kernels",
     "operatingSystem.extraPackages": "machines.md#extra-packages-and-kernel-modules",
     "operatingSystem.diskEncryption": "machines.md#diskencryption",
     "media.type": "other-media.md#thin-media",

@@ -119,7 +119,7 @@ def debian_package(text: str) -> str:
     if not re.fullmatch("[a-z0-9][a-z0-9+.-]{0,98}[a-z0-9+]", text):
         raise Malformed("this is not a valid Debian package name", "Use a value like nvme-cli or debs/agent.deb.")
     if text.startswith("linux-image-"):
-        remedy = "Remove it. For the real-time kernel, set operatingSystem.kernel: realtime."
+        remedy = "Remove it. For another kernel, set operatingSystem.kernel: realtime or backports."
         raise Malformed(f"cannot add {text}: the image has only one kernel", remedy)
     if text.endswith("dkms"):
         raise Malformed(f"cannot add {text}: the build compiles no modules", "Add compiled modules as a .deb file.")

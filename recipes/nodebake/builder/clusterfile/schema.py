@@ -565,7 +565,9 @@ class OperatingSystem(SystemSettings):
         "debian",
         description="debian: ISOs install Debian 13, and updates renew it; none: machines have their own Linux",
     )
-    kernel: Kernel = Field("standard", description="Debian's kernel to install. realtime: the one with PREEMPT_RT")
+    kernel: Kernel = Field(
+        "standard", description="Debian's kernel to install. realtime: with PREEMPT_RT; backports: with newer drivers"
+    )
     extra_packages: list[DebianPackage] = Field(
         [], description="Debian packages or .deb files to add to the operating system. Their scripts do not run"
     )

@@ -101,7 +101,7 @@ def _common(build: Build) -> str:
         "versions": [minor(versions_of(cluster)[name]) for name in ("kubernetes", "etcd")],
         # A new shim can revoke older boot loaders (SBAT).
         "shim": sorted({version for name, version in packages.items() if name.endswith("/shim-signed")}),
-        "drivers": (cluster.extra_packages, cluster.local_packages),
+        "drivers": (cluster.kernel, cluster.extra_packages, cluster.local_packages),
         "system": (cluster.operating_system, cluster.disk_encryption, cluster.swap, () if can_move else cluster.ntp),
         "network": (cluster.fixed_networking, cluster.kube_proxy),
         "API": (cluster.load_balancer, cluster.balancer_endpoint, cluster.approval),

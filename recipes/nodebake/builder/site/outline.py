@@ -84,8 +84,8 @@ def outline(
             unbuilt["objects in crds/ of helmCharts"] = _crd_inputs(build)
     if cluster.has_os_image:
         known[SYSTEM] = system_image.definition_digest(cluster, arch)[:12]
-        if cluster.kernel == "realtime":
-            known[f"{SYSTEM}: real-time kernel"] = ""
+        if cluster.kernel != "standard":
+            known[f"{SYSTEM}: {cluster.kernel} kernel"] = ""
         known |= {f"{SYSTEM}: package {name}": "" for name in cluster.extra_packages}
         known |= {f"{SYSTEM}: package {package}": "" for package in cluster.local_packages if package.suits(arch)}
         known |= {f"{SYSTEM}: module {name}": "" for name in system_image.requested_modules(cluster, arch, left_out)}

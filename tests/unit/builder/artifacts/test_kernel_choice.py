@@ -17,6 +17,15 @@ def test_the_image_has_only_the_chosen_kernel(tmp_path, arch):
     assert len(digests) == 2
 
 
+def test_the_backports_kernel_has_its_own_entries_in_the_lock_file(tmp_path):
+    standard, backports = (
+        [request.key for request in image.debian_requests(load(tmp_path, cluster(line)), "amd64")]
+        for line in ("", "operatingSystem: {kernel: backports, extraPackages: [tree]}")
+    )
+    assert [key.split()[1] for key in backports] == ["only", "backports", "backports"]
+    assert set(standard) & set(backports) == {standard[0]}, "the boot loaders are the same"
+
+
 def test_the_realtime_kernel_gets_access_to_the_firmware(tmp_path):
     site = load(tmp_path, cluster("operatingSystem: {kernel: realtime, kernelArgs: [iommu=pt]}"))
     assert {node.kernel_args for node in site.nodes} == {"efi=runtime iommu=pt"}

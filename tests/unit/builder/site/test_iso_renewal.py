@@ -42,6 +42,7 @@ def host(tmp_path: Path) -> Host:
         ("media: {isoPassphrase: true}", "control-1"),
         ("media: {installBy: 2027-06-01}", BOTH),
         ("machineNetwork: {gateway: 192.168.10.1}", BOTH),
+        ("operatingSystem: {kernel: backports}", BOTH),
     ],
 )
 def test_only_settings_that_precede_the_catch_up_count(host: Host, change: str, expected: str) -> None:

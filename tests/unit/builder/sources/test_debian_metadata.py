@@ -76,9 +76,10 @@ def test_licences_come_from_the_same_source_and_are_not_guessed(cache: Cache) ->
     debs = [
         deb(cache, "library", "Source: tool"),
         deb(cache, "tool", text=COPYRIGHT),
+        deb(cache, "binary", "Source: tool-signed-amd64\nBuilt-Using: tool (= 1:2-3+b1)"),
         deb(cache, "prose", text=b"Files: *\nLicense: compatible with the GPL\n"),
     ]
-    assert [package.licenses for package in metadata.read(debs, cache)] == [LICENSES, LICENSES, ()]
+    assert [package.licenses for package in metadata.read(debs, cache)] == [LICENSES, LICENSES, LICENSES, ()]
 
 
 def test_a_changed_copyright_file_in_the_cache_is_replaced(cache: Cache) -> None:

@@ -23,6 +23,7 @@ from nodebake.builder.model.files import Fetched, File, Origin
 from nodebake.builder.render import overlays
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian import packages, runtime
+from nodebake.builder.sources.debian.apt import Scope
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.debian.tools import Tools
 from nodebake.builder.sources.golang import native_arch
@@ -114,10 +115,11 @@ def obtain(cluster: Cluster, arch: Arch, host: BuildHost) -> OsImage:
 def debian_requests(cluster: Cluster, arch: Arch) -> list[Request]:
     """Return the requests for the packages of the image: boot loaders, the base, and the base with extras."""
     definition = Definition.read(arch, cluster.kernel)
-    requests = [Request.of(definition.boot, "only", arch), Request.of(definition.packages, "whole", arch)]
+    scope: Scope = "backports" if cluster.kernel == "backports" else "whole"
+    requests = [Request.of(definition.boot, "only", arch), Request.of(definition.packages, scope, arch)]
     # Resolve all together: the image may already satisfy a dependency that has alternatives.
     local = [package for package in cluster.local_packages if package.suits(arch)]
-    return [*requests, Request.of([*definition.packages, *cluster.extra_packages], "whole", arch, local)]
+    return [*requests, Request.of([*definition.packages, *cluster.extra_packages], scope, arch, local)]
 
 
 def requested_modules(cluster: Cluster, arch: Arch, left_out: Iterable[str]) -> list[str]:
@@ -131,9 +133,10 @@ def left_out_modules(cluster: Cluster, arch: Arch, host: BuildHost) -> list[str]
     Nothing is downloaded: the result is empty while the cache lacks the locked kernel.
     """
     definition = Definition.read(arch, cluster.kernel)
+    _, base, _ = debian_requests(cluster, arch)
     names: list[str] = []
     with packages.reading(host.choices):
-        for deb in Request.of(definition.packages, "whole", arch).entry(host).claimed() or ():
+        for deb in base.entry(host).claimed() or ():
             if deb["name"].startswith("linux-") and (path := host.cache.find(deb["sha256"])):
                 names += _modules_below(tuple(definition.removed), path)
     return sorted(names)

@@ -69,6 +69,10 @@ def unpack(debs: Sequence[Fetched], definition: Definition, root: Path, kernel: 
             if deb != largest:
                 packages.unpack(deb, root)
         unpacking.result()
+    modules = modules_folder(root)
+    for name in ("vmlinuz", "config"):  # newer kernels leave it to a script of linux-base to fill /boot
+        if (modules / name).exists():
+            (modules / name).rename(root / f"boot/{name}-{modules.name}")
     next(root.glob("boot/vmlinuz-*")).rename(kernel)
     removed = [path for pattern in definition.removed for path in root.glob(pattern)]
     for path in removed:

@@ -36,6 +36,7 @@ from nodebake.builder.util.progress import abbreviate
 
 SUITE = "trixie"  # Debian 13, the release that the machines run
 SECURITY = f"{SUITE}-security"
+BACKPORTS = f"{SUITE}-backports"
 ACCEPT_INDEX = "securityIndex"  # for `doit accept=`
 # Debian 13's public keys, from debian-archive-keyring 2023.3+deb12u2. apt accepts only those with these fingerprints.
 KEYS = Path(__file__).with_name("archive-keys.asc")
@@ -45,9 +46,18 @@ FINGERPRINTS = (
     "41587F7DB8C774BCCF131416762F67A0B2C39DE4",  # stable release, expires 2033-03-22
 )
 # The dependencies to add to the named packages:
-#   whole   all of them
-#   only    none
-Scope = Literal["whole", "only"]
+#   whole       all of them
+#   backports   all of them, with the kernel and its firmware from BACKPORTS
+#   only        none
+Scope = Literal["whole", "backports", "only"]
+# See apt_preferences(5). 500 is the priority of the other suites, so the newest version wins. The kernel depends on a
+# recent linux-base. That source package also has linux-sysctl-defaults, which must not change with the kernel.
+_KERNEL_PINS = f"""\
+Package: src:linux src:linux-signed-* src:firmware-nonfree linux-base
+Pin: release n={BACKPORTS}
+Pin-Priority: 500
+"""
+_NO_BACKPORTS = f"Package: *\nPin: release n={BACKPORTS}\nPin-Priority: -1\n"
 
 # "is not signed" proves nothing: apt also says so after an HTTP error.
 _BAD_SIGNATURE = re.compile(r"GPG error|NO_PUBKEY|BADSIG|signature|NODATA", re.IGNORECASE)
@@ -132,6 +142,8 @@ class Archive:
         self._sources: list[str] = []  # the lines of sources.list whose indexes are loaded
         self._components = components
         self._security = ""
+        self._index_uri = ""  # of the archive to which security_index belongs
+        self._index_remedy = f"`downloads.debianSecurityMirror` to a current mirror of {SECURITY}"
         for folder in ("etc/apt.conf.d", "etc/preferences.d", "state/lists/partial", "cache/archives/partial"):
             (root / folder).mkdir(parents=True, exist_ok=True)
         (root / "status").write_text("")  # nothing is installed
@@ -194,18 +206,38 @@ class Archive:
         )
 
     def add_security_index(self, uris: Sequence[str]) -> None:
-        """Add trixie-security from the first URI that has it, and make all loaded indexes usable."""
+        """Add trixie-security from the first URI that has it."""
         reason = f"not found at {' or '.join(uris) or self.main}"
         for uri in uris:
             failure = self._try_suite(uri, SECURITY)
             if failure is None:
-                self._security = _with_slash(uri)
-                self._read_security_index()
+                self._security = self._index_uri = _with_slash(uri)
+                self.security_index, self.security_problem = self._read_index(self._security, SECURITY)
                 break
             if not _NOT_FOUND.search(failure):
                 reason = f"{uri}: {first_line(failure)}"
         else:
             self.security_problem = f"the security index is missing: {reason}"
+
+    def add_backports(self) -> None:
+        """Add trixie-backports, or raise BakeError. It has the kernel's fixes, so it counts as a security index."""
+        remedy = f"`downloads.debianMirror` to a current mirror of {SUITE} and {BACKPORTS}"
+        failure = self._try_suite(self.main, BACKPORTS)
+        index, problem = (SecurityIndex(), first_line(failure)) if failure else self._read_index(self.main, BACKPORTS)
+        if not index.date:
+            raise BakeError(
+                f"cannot read {BACKPORTS} from this mirror: {problem}",
+                where=self.main,
+                remedy=f"set {remedy}, or choose another `operatingSystem.kernel`",
+            )
+        if self.security_index.current and not index.current:
+            self.security_index = index
+            self.security_problem = problem
+            self._index_uri = self.main
+            self._index_remedy = remedy
+
+    def use_indexes(self) -> None:
+        """Make all loaded indexes usable."""
         (self.root / "etc/sources.list").write_text("".join(self._sources))
         self._call("apt-cache", "gencaches")
 
@@ -223,19 +255,17 @@ class Archive:
             return str(error)
         return None
 
-    def _read_security_index(self) -> None:
-        """Read the dates of the index, whose signature apt has verified."""
-        file = min((self.root / "state/lists").glob(f"*_dists_{SECURITY}_*Release"))  # InRelease, or else Release
+    def _read_index(self, uri: str, suite: str) -> tuple[SecurityIndex, str]:
+        """Return the state of an index whose signature apt has verified, and why that index is not current."""
+        file = min((self.root / "state/lists").glob(f"*_dists_{suite}_*Release"))  # InRelease, or else Release
         fields = Deb822(file.read_bytes())
         # apt only warns if a mirror serves another suite, which Debian has signed too.
-        if fields.get("Codename") != SECURITY or "Valid-Until" not in fields:
-            self.security_problem = f"the security index is missing: {self._security} has another index in its place"
-            return
+        if fields.get("Codename") != suite or "Valid-Until" not in fields:
+            return SecurityIndex(), f"the security index is missing: {uri} has another index in its place"
         date = f"{parsedate_to_datetime(fields['Date']):%Y-%m-%d %H:%M} UTC"
         end = parsedate_to_datetime(fields["Valid-Until"])
-        self.security_index = SecurityIndex(datetime.now(UTC) < end, date)
-        if not self.security_index.current:
-            self.security_problem = f"the security index of {date} expired on {end:%Y-%m-%d}"
+        index = SecurityIndex(datetime.now(UTC) < end, date)
+        return index, "" if index.current else f"the security index of {date} expired on {end:%Y-%m-%d}"
 
     def choose(self, names: Sequence[str], scope: Scope) -> list[Deb]:
         """Return the newest versions of the named packages and of the dependencies that scope adds, sorted by name.
@@ -244,7 +274,8 @@ class Archive:
             BakeError: The security index is missing, and the operator has not accepted that.
         """
         self.require_security_index(current=False)
-        return self._resolve(names, scope, "")
+        pins = [_KERNEL_PINS] if scope == "backports" else []
+        return self._resolve(names, scope, "\n".join([*pins, _NO_BACKPORTS]))
 
     def offers(self, names: Sequence[str]) -> dict[str, list[tuple[str, str]]]:
         """Return package -> each listed version with its suite, such as SECURITY.
@@ -267,9 +298,9 @@ class Archive:
         if not (is_usable or self._accepts_any_index):
             raise BakeError(
                 f"cannot choose versions of Debian packages: {self.security_problem}",
-                where=self._security or self.main,
-                remedy="check this host's clock, and set `downloads.debianSecurityMirror` to a current mirror of "
-                f"{SECURITY}. To build without the latest security fixes, add accept={ACCEPT_INDEX}",
+                where=self._index_uri or self.main,
+                remedy=f"check this host's clock, and set {self._index_remedy}. "
+                f"To build without the latest security fixes, add accept={ACCEPT_INDEX}",
             )
 
     def look_up(self, names: Sequence[str], scope: Scope, locked: Sequence[Deb]) -> list[Deb]:
@@ -420,6 +451,7 @@ def connect(
     Args:
         cluster: Names the mirrors. None stands for the build host's mirrors.
         security_only: Load only the security index, which is small. Packages cannot be resolved then.
+            That index lacks the fixes of a kernel from backports, so such a cluster gets all indexes.
 
     Raises:
         BakeError: There is no usable mirror.
@@ -436,11 +468,13 @@ def connect(
     mirrored = partial(at_mirror_of_host, build_host=build_host)
     security_uris = {mirrored(uri): list(map(mirrored, security_uris[uri])) for uri in uris}
     uris = list(security_uris)
+    backports = bool(cluster and cluster.kernel == "backports")  # other sites need not mirror that suite
+    security_only = security_only and not backports
     root = (build_host.build / "apt" / (f"{arch}-security" if security_only else arch)).resolve()
     firmware = cluster and cluster.has_os_image  # a site with its own Linux need not mirror it
     components = "main non-free-firmware" if firmware else "main"
     stamp = root / "state/loaded-by"  # another run may have used the directory since the last call
-    identity = hashlib.sha256(f"{build_host.run_id} {settings} {components}".encode()).hexdigest()
+    identity = hashlib.sha256(f"{build_host.run_id} {settings} {components} {backports}".encode()).hexdigest()
     with locked(root / "lock"):
         if root not in _archives or not stamp.exists() or stamp.read_text() != identity:
             for name in ("cache", "etc", "state"):  # apt would use an earlier index and settings without checking them
@@ -451,6 +485,9 @@ def connect(
                     _archives[root].add_security_index(list(dict.fromkeys(chain(*security_uris.values()))))
                 else:
                     _archives[root].use_first(uris, security_uris)
+                if backports:
+                    _archives[root].add_backports()
+                _archives[root].use_indexes()
             stamp.write_text(identity)
         yield _archives[root]
 

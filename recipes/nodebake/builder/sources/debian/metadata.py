@@ -63,10 +63,12 @@ def read(
     packages = [_read(deb, cache, copyrights.get(deb.origin.component)) for deb in debs]
     # A package may only link to the copyright file of another package from the same source (Debian Policy 12.5).
     by_source = {package.source: package.licenses for package in packages if package.licenses}
-    return [
-        _with_unsigned_source(replace(package, licenses=package.licenses or by_source.get(package.source, ())))
-        for package in packages
-    ]
+
+    def with_licenses(package: Package) -> Package:
+        return replace(package, licenses=package.licenses or by_source.get(package.source, ()))
+
+    # The signed part of a split kernel links to the copyright file of an unsigned part.
+    return [with_licenses(_with_unsigned_source(with_licenses(package))) for package in packages]
 
 
 def _with_unsigned_source(package: Package) -> Package:

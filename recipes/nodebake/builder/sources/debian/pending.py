@@ -22,7 +22,7 @@ class Update(NamedTuple):
     arch: Arch
     version: str
     newest: str
-    security: bool  # the security archive has a version after the locked one
+    security: bool  # the security archive has a later version. Backports has no such archive, so its updates count
 
 
 def updates(cluster: Cluster, host: BuildHost, *, security_only: bool = False) -> Iterator[Update]:
@@ -36,15 +36,18 @@ def updates(cluster: Cluster, host: BuildHost, *, security_only: bool = False) -
             offers = archive.offers(list(locked))
         for name, version in sorted(locked.items()):
             newer = [(offer, suite) for offer, suite in offers.get(name, ()) if Version(offer) > Version(version)]
+            if "~bpo" not in version:  # Debian's mark of a backport. No other package gets updates from that suite
+                newer = [(offer, suite) for offer, suite in newer if suite != apt.BACKPORTS]
             if newer:
                 newest = max((offer for offer, _ in newer), key=Version)
-                yield Update(name, arch, version, newest, any(suite == apt.SECURITY for _, suite in newer))
+                is_fix = any(suite in (apt.SECURITY, apt.BACKPORTS) for _, suite in newer)
+                yield Update(name, arch, version, newest, is_fix)
 
 
 def warn_about_fixes(cluster: Cluster, host: BuildHost, command: str) -> None:
     """Warn if the locked versions lack security fixes, or if that is unknown. `command` is "update" or "export"."""
     try:
-        names = sorted({update.name for update in updates(cluster, host, security_only=True)})
+        names = sorted({update.name for update in updates(cluster, host, security_only=True) if update.security})
     except BakeError as error:
         text = f"cannot check for Debian's security fixes: {error.problem}. For a remedy, run: doit outdated"
         host.progress.warn(BakeWarning(Kind.SKIPPED_CHECK, text, "security-fixes"))
