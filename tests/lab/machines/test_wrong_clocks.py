@@ -94,3 +94,16 @@ def test_machines_compare_the_time_servers_of_a_site(tmp_path: Path) -> None:
             machines.power_on(name, error_s, config="local stratum 1\ncmdport 0\nbindcmdaddress /")
         machines.power_on("control-1", YEAR)
         machines.wait_for({"control-1": 0})
+
+
+@pytest.mark.parametrize(("errors_s", "expected_s"), [((0, 30), 0), ((None, 30), 30)])
+def test_of_two_time_servers_the_first_that_answers_decides(
+    tmp_path: Path, errors_s: tuple[int | None, int], expected_s: int
+) -> None:
+    servers = samples.ha().control_planes[1:]
+    with site(tmp_path, samples.ha(ntp=tuple(str(node.address) for node in servers))) as machines:
+        for node, error_s in zip(servers, errors_s, strict=True):
+            if error_s is not None:
+                machines.power_on(node.name, error_s, config="local stratum 1\ncmdport 0\nbindcmdaddress /")
+        machines.power_on("worker-1", -YEAR)
+        machines.wait_for({"worker-1": expected_s})
