@@ -61,13 +61,13 @@ class Room:
         self._cards = [*cards]
         self._ports = [*cards, *devices]
         for card, vlan in cards.items():
-            self._connect(card, vlan, self.server, card)
+            self.connect(card, vlan, self.server, card)
         for name, numbers in devices.items():
-            self._connect(name, "right", self.devices[name], "eth0")
+            self.connect(name, "right", self.devices[name], "eth0")
             self.devices[name].run(f"ip link set eth0 address {MACS[name]} mtu 9000")
             self.devices[name].run("".join(f"ip address add 10.88.8.{number}/24 dev eth0;" for number in numbers))
 
-    def _connect(self, port: str, vlan: str, device: Namespace, card: str) -> None:
+    def connect(self, port: str, vlan: str, device: Namespace, card: str) -> None:
         self.switch.run(f"ip link add {port} up mtu 9000 master {vlan} type veth peer name {card} netns {device.pid}")
         device.run(f"ip link set {card} up mtu 1500")
 
@@ -131,6 +131,14 @@ def test_swapped_cables_stop(room: Room, tmp_path: Path) -> None:
     room.cable(SWAPPED, router=[1])
     [stop] = room.install(tmp_path).stops
     assert "answers on eno2, but not on eno1" in stop
+
+
+def test_swapped_cables_stop_although_a_control_plane_answers_on_both(room: Room, tmp_path: Path) -> None:
+    room.cable(SWAPPED, router=[1], control=[11])
+    room.connect("storage", "wrong", room.devices["control"], "eth1")
+    stops = room.install(tmp_path).stops
+    room.switch.run("ip link delete storage")
+    assert "(10.88.8.1) answers on eno2, but not on eno1" in "".join(stops)
 
 
 def test_a_wrong_vlan_only_warns(room: Room, tmp_path: Path) -> None:

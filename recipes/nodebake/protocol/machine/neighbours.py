@@ -43,7 +43,8 @@ class Segment:
         self._addresses = [IPv4Interface(address) for address in addresses]
         self._own = [str(address.ip) for address in self._addresses]
         self._peers = self._nearby([*neighbours.control_planes, *neighbours.holders])
-        self._landmarks = self._nearby([neighbours.gateway, *self._peers])
+        self._gateways = self._nearby([neighbours.gateway])
+        self._landmarks = self._nearby([*self._gateways, *self._peers])
         self._holders = neighbours.holders
         # Only the answer of a holder shows that the virtual IP belongs to this cluster.
         self._virtual_ips = self._nearby([neighbours.virtual_ip]) if {*self._holders} <= {*self._peers} else []
@@ -54,20 +55,25 @@ class Segment:
         return any(answers[address] for address in self._landmarks)
 
     def check(self, interface: str, cards: Iterable[str]) -> list[Finding]:
-        """Return what is wrong behind an interface. If nobody answers there, ask on the other `cards` with a link."""
+        """Return what is wrong behind an interface. If an answer is missing, ask on the other `cards` with a link."""
         answers = self._ask(interface)
         findings = [*self._taken_addresses(answers), *self._small_mtu(interface, answers)]
-        if not self._landmarks or any(answers[address] for address in self._landmarks):
+        is_silent = not any(answers[address] for address in self._landmarks)
+        # Linux answers on all its interfaces, so a peer's answer may come from a storage network.
+        missing = self._landmarks if is_silent else [address for address in self._gateways if not answers[address]]
+        if not missing:
             return findings
-        expected = f"the gateway or the cluster ({', '.join(self._landmarks)})"
+        expected = f"the gateway or the cluster ({', '.join(missing)})"
         for card in cards:
             is_member = (arp.INTERFACES / card / "master").exists()  # its answers go to its bond or bridge
-            if card != interface and not is_member and self.is_behind(card):
+            if card != interface and not is_member and any(map(self._ask(card).get, missing)):
                 problem = f"{expected} answers on {card}, but not on {interface}"
                 remedy = "check the cables and the VLAN, or use that interface. A switch can block a port for a minute"
                 return [*findings, Finding(Fault.OTHER_INTERFACE, problem, remedy)]
-        remedy = "if they are running, check the cable and the VLAN"
-        return [*findings, Finding(Fault.NO_ANSWER, f"no answer from {expected} on {interface}", remedy)]
+        if is_silent:
+            remedy = "if they are running, check the cable and the VLAN"
+            findings.append(Finding(Fault.NO_ANSWER, f"no answer from {expected} on {interface}", remedy))
+        return findings
 
     def _nearby(self, hosts: Sequence[str]) -> list[str]:
         others = [host for host in dict.fromkeys(hosts) if host and host not in self._own]
