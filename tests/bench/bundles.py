@@ -19,7 +19,7 @@ from tests.support.updates.software_changes import AGENT_MODULE, add_line, insta
 MB = 1_000_000
 ROUNDS = 3
 MACHINES = ("control-1", "worker-1")
-AGENT_DAEMONS = {f"nodebake-{name}" for name in ("audit", "content", "controller", "heal", "metrics", "update")}
+AGENT_DAEMONS = {f"nodebake-{name}" for name in ("audit", "content", "controller", "heal", "metrics", "time", "update")}
 CONTROL_PLANE = {"etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"}
 
 
