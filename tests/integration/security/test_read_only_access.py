@@ -135,6 +135,24 @@ def test_a_colleague_reads_the_status_and_nothing_else(office: Office) -> None:
         assert "Forbidden" in office.run(dana, f"kubectl -n kube-system {words}", 1)
 
 
+@pytest.mark.parametrize(("requested_days", "days"), [(None, 365), (730, 365), (30, 30)])
+def test_no_user_gets_a_certificate_for_more_than_a_year(office: Office, requested_days: int | None, days: int) -> None:
+    """The plug-in of 0.5.0 requests no lifetime, and the signer's own is that of the kubelets."""
+    request = office.run("admin", "openssl req -new -newkey ed25519 -nodes -keyout key -subj /CN=dana 2>/dev/null")
+    spec = {
+        "request": base64.b64encode(request.encode()).decode(),
+        "signerName": "kubernetes.io/kube-apiserver-client",
+        "usages": ["client auth"],
+        "expirationSeconds": requested_days and requested_days * 86400,
+    }
+
+    def allowed_s() -> int | None:
+        body = {"metadata": {"name": "dana"}, "spec": spec}
+        return office.stand.admin.call("POST", CSRS, body, query={"dryRun": "All"})["spec"].get("expirationSeconds")
+
+    eventually(lambda: allowed_s() == days * 86400, "the API server applies the limit")
+
+
 def test_a_revoked_kubeconfig_stays_revoked_if_the_name_is_granted_again(office: Office) -> None:
     office.publish(cluster())
     office.grant("dana", "first")
