@@ -3,8 +3,9 @@
 
 The build copies this file to kubectl-nodebake, so it may use only kubectl and the standard library of Python 3.9.
 `grant` also needs openssl. With a kubeconfig from `grant`, the plug-in only prints what the cluster has published.
-Otherwise it starts a privileged pod, and sends its own source through `kubectl exec`. On the machine, serve() runs in a
-systemd unit. Machines therefore need no support for the plug-in.
+Otherwise it starts a privileged pod, and sends the first part of its own source through `kubectl exec`. On the machine,
+serve() runs in a systemd unit. Machines therefore need no support for the plug-in. No pod is kept for the next command,
+because everybody who may use `exec` in kube-system, or a kubelet's API, would then be root on that machine.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import struct
 import subprocess
 import sys
@@ -29,9 +31,10 @@ from datetime import datetime
 from enum import IntEnum
 from itertools import chain, islice
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, mkdtemp
 from textwrap import shorten
 from typing import IO, Any, TypeVar
+from urllib.parse import quote
 
 COMMANDS = (
     "status",
@@ -76,8 +79,15 @@ OPTIONS = (
 WORKING_STATES = ("updating", "verifying", "committing", "rolling-back")
 PENDING_PHASES = ("preparing", "ready", "activating", "stale")
 PYTHON = "/opt/nodebake/current/bin/python3.*"  # a shell pattern: the payload has one Python, that of its Debian
-ON_HOST = ("/usr/bin/nsenter", "--target=1", "--mount", "--root", "--wd", "--")
-ROLLOUT = "configmap/nodebake-update"
+LOADERS = {"amd64": "ld-linux-x86-64.so.2", "arm64": "ld-linux-aarch64.so.1"}
+HOST_LIBRARIES = ("/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/usr/lib64", "/usr/lib")
+HOST_ROOT = "/proc/1/root"  # in the pod
+CORE = "/api/v1/namespaces/kube-system"
+JOBS = "/apis/batch/v1/namespaces/kube-system/jobs"
+LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
+PROBE = "/apis/apps/v1/namespaces/kube-system/daemonsets/nodebake-probe"
+ROLLOUT = f"{CORE}/configmaps/nodebake-update"
+CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 PUBLISHED = "nodebake-status"  # the ConfigMap that agent/status/cluster/published.py writes
 READER = "nodebake:reader"  # the Role. Its bindings are READER:NAME, and their users READER:NAME:ID
 READER_LABEL = "nodebake.local/reader"
@@ -85,13 +95,14 @@ READER_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,29}[a-z0-9])?")  # a certificat
 GRANT_USAGE = "kubectl nodebake grant NAME [--output FILE]"
 GRANT_HELP = "Write a kubeconfig with read-only access, by default to NAME.reader.conf."
 RBAC = "rbac.authorization.k8s.io"
+SIGNING_REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 SIGNING_S = 60
 RECEIPT_SUFFIX = "-receipt.json"
 RECEIPT_CLUSTER = re.compile(rb'^ "cluster": "([a-z0-9][a-z0-9.-]*)",$', re.MULTILINE)  # becomes a file's name
 RECEIPT_S = 120  # a broken cluster must not keep the operator of a failed update waiting
 ROLLOUT_STARTED = re.compile(rb"^([\w ]+\? \[y/N\] )?The rollout continues if .*\n", re.MULTILINE)
 BUNDLE_STORED = b"\nthe update bundle is stored\n"
-NO_ACCESS = re.compile("x509|Forbidden|logged in")
+NO_ACCESS = re.compile("x509|Forbidden|Unauthorized|logged in")
 USE_A_LOGIN = "log in at the machine's console or with SSH, and run `sudo nodebake` there"
 WHICH_KUBECONFIG = (
     "After doit rekey, your old kubeconfig starts the update: see build/*/replaced. Once the plan is confirmed, use\n"
@@ -101,6 +112,8 @@ WHICH_KUBECONFIG = (
 START_S = 120  # for the pod to start, and again for the plug-in to connect
 SILENT_S = 15  # a kubelet renews its lease every 10 s. Its Node stays Ready for a minute longer
 CONNECT_S = 5  # for an API server's first answer, if the kubeconfig has another server
+REQUEST_S = 20
+BUSY_ATTEMPTS = 10  # an API server answers 429 while it fills its caches, or is overloaded
 LINGER_S = 15  # for the last output, after the unit has ended
 JOB_S = 24 * 3600  # ends a forgotten prompt, and a Job whose pod never starts
 OUTAGE_S = 3600  # the only API server may be on a machine that restarts twice
@@ -251,6 +264,42 @@ def time_left(done: int, remaining: int, started: float) -> str:
     return f", about {minutes} min {seconds} s left"
 
 
+class Proxy:
+    """`kubectl proxy` on a socket that only this user can open. Starting kubectl takes longer than ten requests."""
+
+    def __init__(self, kubectl: Sequence[str]) -> None:
+        self._folder = mkdtemp(prefix="nodebake-")
+        self._is_serving = False
+        # The shell's input ends even if the plug-in is killed. In a session of its own, the proxy survives Ctrl-C, so
+        # the plug-in can still delete its Job.
+        script = '"$@" --unix-socket="$0/api" & exec >/dev/null 2>&1; trap "" TERM; read _; kill 0; wait; rm -r "$0"'
+        command = ["/bin/sh", "-c", script, self._folder, *kubectl, "proxy", "--append-server-path"]
+        self._shell: Any = subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True
+        )
+
+    def exchange(self, method: str, path: str, body: str, seconds: float) -> tuple[int, bytes]:
+        """Return a response's status and content, or a watch's first event. Raise OSError or ValueError."""
+        reason = "kubectl proxy has ended"
+        while not self._is_serving:
+            if not (line := self._shell.stdout.readline()):
+                raise OSError(reason)
+            self._is_serving = line.startswith(b"Starting to serve")
+            reason = line.decode(errors="replace").strip()
+        headers = f"Host: localhost\r\nContent-Type: application/json\r\nContent-Length: {len(body)}\r\n"
+        with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as response:
+            connection.settimeout(seconds)
+            connection.connect(f"{self._folder}/api")
+            connection.sendall(f"{method} {path} HTTP/1.0\r\n{headers}\r\n{body}".encode())  # 1.0 has no chunks
+            _, status, *_ = response.readline().split()
+            while response.readline().strip():
+                pass
+            return int(status), response.readline() if "?watch" in path else response.read()
+
+    def close(self) -> None:
+        self._shell.communicate()
+
+
 class Kubectl:
     """kubectl with the operator's kubeconfig, in the namespace kube-system.
 
@@ -261,7 +310,8 @@ class Kubectl:
     def __init__(self, options: Sequence[str]) -> None:
         self._options = options
         self._contexts: list[str] = []  # the first is in use
-        self._reached = ""  # the context that has answered last
+        self._proxy: Any = None
+        self._has_answered = False  # since the proxy's start
         self.certificate = b""  # the client's, in DER
 
     @property
@@ -276,7 +326,7 @@ class Kubectl:
 
     def load_contexts(self) -> None:
         """Read the kubeconfig, and begin with its current context."""
-        self._contexts = []
+        self._use([])  # the proxy starts while the next kubectl runs
         config = json.loads(self.run("read the kubeconfig", "config", "view", "--raw", "--output=json"))
         named = [option.partition("=")[2] for option in self._options if option.startswith("--context=")]
         self.certificate = client_certificate(config, named[-1] if named else config.get("current-context"))
@@ -294,39 +344,73 @@ class Kubectl:
 
     def avoid(self, machines: Collection[str]) -> None:
         """Use the API servers of these machines last. A control plane's context is named CLUSTER-MACHINE."""
-        self._contexts.sort(key=lambda context: any(context.endswith(f"-{name}") for name in machines))
+        contexts = sorted(self._contexts, key=lambda context: any(context.endswith(f"-{name}") for name in machines))
+        if contexts != self._contexts:
+            self._use(contexts)
+
+    def _use(self, contexts: list[str]) -> None:
+        self.close()
+        self._contexts = contexts
+        self._proxy = Proxy(self.command)
+        self._has_answered = False
+
+    def close(self) -> None:
+        if self._proxy:
+            self._proxy.close()
+            self._proxy = None
 
     def run(self, action: str, *words: str, stdin: str | None = None) -> str:
         """Return kubectl's output, or raise a PluginError that names `action`."""
-        command = [*self.command, "--request-timeout=20s", *words]
+        command = [*self.command, f"--request-timeout={REQUEST_S}s", *words]
         result = subprocess.run(command, input=stdin, capture_output=True, text=True)
         if result.returncode:
-            reason = result.stderr.strip().rpartition("\n")[2]
-            remedy = f"check your kubeconfig, or wait if an update is restarting the API server. Or {USE_A_LOGIN}"
-            if self.is_reader:
-                remedy = "ask an administrator. Your access may have been revoked, or may have expired"
-                if not NO_ACCESS.search(reason):
-                    remedy = "wait if an update is restarting the API server. Otherwise tell an administrator"
-            elif NO_ACCESS.search(reason):
-                remedy += f".\n     {WHICH_KUBECONFIG}"
-            raise PluginError(f"cannot {action}: {reason}\n  -> {remedy}")
+            raise self._error(action, result.stderr.strip().rpartition("\n")[2])
         return result.stdout
 
-    def get(self, *words: str) -> Any:
-        """Return the result of `kubectl get`, or None if it is empty."""
+    def call(self, action: str, method: str, path: str, body: str = "", seconds: float = REQUEST_S) -> Any:
+        """Send a request, and return its result, or None if a read finds nothing. Raise a PluginError like run()."""
+        try:
+            for _ in range(BUSY_ATTEMPTS):
+                status, content = self._proxy.exchange(method, path, body, seconds)
+                if status != 429:
+                    break
+                time.sleep(1)
+            if status < 300:
+                return json.loads(content or "null")
+            if status == 404 and method == "GET":
+                return None
+        except (OSError, ValueError) as error:
+            raise self._error(action, f"the API server does not answer ({error})") from None
+        reason = content.decode(errors="replace").strip()
+        with suppress(ValueError, LookupError):
+            reason = "{message} ({reason})".format_map(json.loads(content))
+        raise self._error(action, reason)
+
+    def _error(self, action: str, reason: str) -> PluginError:
+        remedy = f"check your kubeconfig, or wait if an update is restarting the API server. Or {USE_A_LOGIN}"
+        if self.is_reader:
+            remedy = "ask an administrator. Your access may have been revoked, or may have expired"
+            if not NO_ACCESS.search(reason):
+                remedy = "wait if an update is restarting the API server. Otherwise tell an administrator"
+        elif NO_ACCESS.search(reason):
+            remedy += f".\n     {WHICH_KUBECONFIG}"
+        return PluginError(f"cannot {action}: {reason}\n  -> {remedy}")
+
+    def get(self, path: str, *, may_be_missing: bool = False) -> Any:
+        """Return an object, a list or a watch's first event. Return None if that may be missing, and is."""
         errors = []
-        action = f"read {words[0]}"
+        action = f"read {path.partition('?')[0].rpartition('/')[2]}"
         for alternatives in reversed(range(len(self._contexts) or 1)):
             try:
-                # kubectl would wait for a dead server several times, to discover its resources.
-                if alternatives and self._contexts[0] != self._reached:
-                    self.run(action, "get", "--raw=/version", f"--request-timeout={CONNECT_S}s")
-                    self._reached = self._contexts[0]
-                return json.loads(self.run(action, "get", "--output=json", *words) or "null")
+                if alternatives and not self._has_answered:
+                    self.call(action, "GET", "/version", seconds=CONNECT_S)
+                    self._has_answered = True
+                if (result := self.call(action, "GET", path)) or may_be_missing:
+                    return result
+                raise self._error(action, "not found")
             except PluginError as error:
                 errors.append(error)
-                self._reached = ""
-                self._contexts = self._contexts[1:] + self._contexts[:1]
+                self._use(self._contexts[1:] + self._contexts[:1])
         self.load_contexts()  # the operator may replace the file
         raise next((error for error in errors if NO_ACCESS.search(str(error))), errors[0])
 
@@ -372,7 +456,7 @@ def expiry(certificate: bytes) -> str:
 
 def last_rollout(kubectl: Kubectl) -> Any:
     """Return the stored rollout, or {}. A damaged ConfigMap must not block the commands that replace it."""
-    config_map = kubectl.get(ROLLOUT, "--ignore-not-found")
+    config_map = kubectl.get(ROLLOUT, may_be_missing=True)
     try:
         return dict(json.loads(config_map["data"]["rollout"]))
     except (TypeError, KeyError, ValueError):
@@ -387,13 +471,13 @@ def heartbeats(kubectl: Kubectl, nodes: Sequence[Any]) -> dict[str, datetime]:
     """Return name -> the time when a Node's kubelet has renewed its lease, by the kubelet's clock."""
     names = [node["metadata"]["name"] for node in nodes]
     try:
-        result = kubectl.get("leases", *names, "--namespace=kube-node-lease", "--ignore-not-found") or {"items": []}
+        leases = [kubectl.get(f"{LEASES}/{name}", may_be_missing=True) for name in names]
     except PluginError:  # the command itself needs no access to leases
         return {}
     return {
         lease["metadata"]["name"]: datetime.fromisoformat(lease["spec"]["renewTime"].replace("Z", "+00:00"))
-        for lease in result.get("items", [result])
-        if "renewTime" in lease["spec"]
+        for lease in leases
+        if lease and "renewTime" in lease["spec"]
     }
 
 
@@ -405,8 +489,8 @@ def choose_nodes(kubectl: Kubectl, name: str | None, *, prefers_leader: bool) ->
     Args:
         prefers_leader: The command needs the machine's own API server, which has worked on the rollout's leader.
     """
-    selector = f"--field-selector=metadata.name={name}" if name else "--selector=node-role.kubernetes.io/control-plane"
-    nodes = [node for node in kubectl.get("nodes", selector)["items"] if condition(node, "Ready") != "Unknown"]
+    query = f"fieldSelector=metadata.name={quote(name)}" if name else f"labelSelector={CONTROL_PLANE}"
+    nodes = [node for node in kubectl.get(f"/api/v1/nodes?{query}")["items"] if condition(node, "Ready") != "Unknown"]
     if not nodes:
         problem = f"cannot reach {name or 'a control plane'}: no such Node has a running kubelet"
         raise PluginError(f"{problem}\n  -> choose a name from `kubectl get nodes`, or {USE_A_LOGIN}")
@@ -425,21 +509,29 @@ def choose_nodes(kubectl: Kubectl, name: str | None, *, prefers_leader: bool) ->
     return sorted(nodes, key=drawbacks)
 
 
+def on_host(node: Any) -> list[str]:
+    """Return the words that run a program on the machine, from the pod of job().
+
+    The pause image has neither nsenter nor libraries, and the kubelet would wait 300 ms for a volume with them.
+    """
+    loader = LOADERS[node["status"]["nodeInfo"]["architecture"]]
+    libraries = ":".join(HOST_ROOT + folder for folder in HOST_LIBRARIES)
+    nsenter = [f"{HOST_ROOT}/usr/bin/nsenter", "--target=1", "--mount", "--root", "--wd", "--"]
+    return [loader, "--library-path", libraries, *nsenter]
+
+
 def job(name: str, node: Any, image: str, *, is_restore: bool = False) -> dict[str, Any]:
     """Return a Job that ends after the unit `name`. Kubernetes then deletes the Job, even if the plug-in was killed."""
-    mounts = {"usr": "/usr", "lib": "/usr/lib"}  # the pause image has neither nsenter nor libraries
-    if node["status"]["nodeInfo"]["architecture"] == "amd64":
-        mounts["lib64"] = "/usr/lib64"
+    path = ":".join(["/usr/bin", *(HOST_ROOT + folder for folder in HOST_LIBRARIES)])  # the runtime finds the loader
     is_active = f"systemctl --quiet is-active {name}"
-    wait_for_start = f"timeout {START_S} sh -c 'until {is_active}; do sleep 1; done'"
+    wait_for_start = f"timeout {START_S} sh -c 'until sleep 1; {is_active}; do :; done'"
     wait_for_unit = f"{wait_for_start}; while {is_active}; do sleep 5; done; sleep {LINGER_S}"
     container = {
         "name": "nodebake",
         "image": image,
-        "command": [*ON_HOST, "/bin/sh", "-c", wait_for_unit],
-        "env": [{"name": "PATH", "value": "/usr/bin"}],  # that of the image does not fit the host
+        "command": [*on_host(node), "/bin/sh", "-c", wait_for_unit],
+        "env": [{"name": "PATH", "value": path}],
         "securityContext": {"privileged": True, "runAsUser": 0, "runAsGroup": 0},
-        "volumeMounts": [{"name": folder, "mountPath": f"/{folder}", "readOnly": True} for folder in mounts],
     }
     pod = {
         "nodeName": node["metadata"]["name"],
@@ -450,7 +542,6 @@ def job(name: str, node: Any, image: str, *, is_restore: bool = False) -> dict[s
         "automountServiceAccountToken": False,
         "terminationGracePeriodSeconds": 1,
         "containers": [container],
-        "volumes": [{"name": folder, "hostPath": {"path": path}} for folder, path in mounts.items()],
     }
     if condition(node, "DiskPressure") == "True":  # not always, because a critical pod may displace a workload
         pod["priorityClassName"] = "system-node-critical"
@@ -468,16 +559,16 @@ def running_pod(kubectl: Kubectl, name: str, node: Any, *, is_restore: bool, has
     Args:
         has_alternative: Another machine can run the command, so do not wait for a kubelet that has fallen silent.
     """
-    image = kubectl.get("daemonset/nodebake-probe")["spec"]["template"]["spec"]["containers"][0]["image"]
-    selector = f"--selector=job-name={name}"
-    running = ("pods", selector, "--field-selector=status.phase=Running")
+    image = kubectl.get(PROBE)["spec"]["template"]["spec"]["containers"][0]["image"]
+    selectors = f"labelSelector=job-name={name}&fieldSelector=status.phase=Running"
+    running = f"{CORE}/pods?watch=true&timeoutSeconds=1&{selectors}"
     manifest = job(name, node, image, is_restore=is_restore)
     try:
-        kubectl.run("create a Job", "create", "--validate=false", "-f-", stdin=json.dumps(manifest))
+        kubectl.call("create a Job", "POST", JOBS, json.dumps(manifest))
         deadline = time.monotonic() + START_S
         heartbeat = heartbeats(kubectl, [node]) if has_alternative else {}
         heartbeat_due = time.monotonic() + SILENT_S
-        while not (pods := kubectl.get(*running)["items"]):
+        while not (event := kubectl.get(running, may_be_missing=True)) or event["type"] != "ADDED":
             if heartbeat and time.monotonic() > heartbeat_due:
                 previous, heartbeat = heartbeat, heartbeats(kubectl, [node])
                 if heartbeat == previous:
@@ -487,10 +578,10 @@ def running_pod(kubectl: Kubectl, name: str, node: Any, *, is_restore: bool, has
                 remedy = f"see `kubectl -n kube-system events | grep {name}`. Or {USE_A_LOGIN}"
                 raise PodError(f"cannot start a pod within {START_S} s\n  -> {remedy}")
             time.sleep(0.1)
-        yield pods[0]["metadata"]["name"]
+        yield event["object"]["metadata"]["name"]
     finally:
-        with suppress(PluginError):  # the kubelet needs seconds to confirm the deletion
-            kubectl.run("delete the Job", "delete", "jobs,pods", selector, "--wait=false")
+        with suppress(PluginError):  # the Job also ends itself
+            kubectl.call("delete the Job", "DELETE", f"{JOBS}/{name}?propagationPolicy=Background")
 
 
 def serve_command(source_bytes: int, words: Sequence[str]) -> list[str]:
@@ -503,13 +594,13 @@ def serve_command(source_bytes: int, words: Sequence[str]) -> list[str]:
 def connected(kubectl: Kubectl, node: Any, words: Sequence[str], *, has_alternative: bool) -> Iterator[Channel]:
     """Yield a channel to serve(). The command's words are arguments of `kubectl exec`, so the audit log has them."""
     name = f"kubectl-nodebake-{os.urandom(5).hex()}"
-    source = Path(__file__).read_bytes()
+    source = Path(__file__).read_bytes().partition(b"# ---- on the workstation")[0]
     unit = ["/usr/bin/systemd-run", f"--unit={name}", "--quiet", "--collect", "--pipe", "--setenv=HOME=/root"]
     unit += ["--property=PrivateTmp=yes", "--working-directory=/var/tmp", "--setenv=OPENSSL_CONF=/dev/null"]
     unit += [word.replace("$", "$$") for word in serve_command(len(source), words)]  # systemd expands variables
     log(f"running on {node['metadata']['name']}")
     with running_pod(kubectl, name, node, is_restore=words[0] == "restore", has_alternative=has_alternative) as pod:
-        command = [*kubectl.command, "exec", "--stdin", pod, "--", *ON_HOST, *unit]
+        command = [*kubectl.command, "exec", "--stdin", pod, "--", *on_host(node), *unit]
         process: Any = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         try:
             process.stdin.write(source)
@@ -887,7 +978,7 @@ def grant(kubectl: Kubectl, arguments: argparse.Namespace) -> int:
         raise PluginError(f"cannot grant access to {name!r}: use up to 31 lowercase letters, digits, dots and hyphens")
     binding = f"{READER}:{name}"
     revoke = f"kubectl -n kube-system delete rolebinding {binding}"
-    if kubectl.get(f"rolebinding/{binding}", "--ignore-not-found"):
+    if kubectl.get(f"/apis/{RBAC}/v1/namespaces/kube-system/rolebindings/{binding}", may_be_missing=True):
         raise PluginError(f"cannot grant access: {name} already has a kubeconfig\n  -> to revoke it first: {revoke}")
     user = f"{binding}:{os.urandom(8).hex()}"  # a later grant of the same name must not revive this certificate
     path = arguments.output or Path(f"{name}.reader.conf")
@@ -942,7 +1033,7 @@ def sign(kubectl: Kubectl, request: bytes) -> str:
     try:
         kubectl.run("approve the certificate", "certificate", "approve", name)
         deadline = time.monotonic() + SIGNING_S
-        while not (certificate := kubectl.get(f"csr/{name}")["status"].get("certificate")):
+        while not (certificate := kubectl.get(f"{SIGNING_REQUESTS}/{name}")["status"].get("certificate")):
             if time.monotonic() > deadline:
                 remedy = "check kube-controller-manager with `sudo nodebake status` on the control planes"
                 raise PluginError(f"cannot get a certificate within {SIGNING_S} s\n  -> {remedy}")
@@ -1003,7 +1094,7 @@ def show_published(kubectl: Kubectl, arguments: argparse.Namespace) -> int:
 
 def read_published(kubectl: Kubectl) -> Any:
     """Return the published document. An old one is an error, because the cluster may have failed since."""
-    config_map = kubectl.get(f"configmap/{PUBLISHED}", "--ignore-not-found")
+    config_map = kubectl.get(f"{CORE}/configmaps/{PUBLISHED}", may_be_missing=True)
     remedy = "try again in a minute. Then ask an administrator to run: kubectl nodebake status --cluster"
     if not config_map:
         raise PluginError(f"cannot show the status: no control plane has published it yet\n  -> {remedy}")
@@ -1077,6 +1168,8 @@ def main() -> int:
         log(str(error))
     except OSError as error:
         log(f"cannot use {error.filename or 'a file'} on this computer: {error.strerror or error}")
+    finally:
+        kubectl.close()
     return 1
 
 

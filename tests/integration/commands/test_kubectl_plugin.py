@@ -1,6 +1,6 @@
 """`kubectl nodebake` with the real kubectl, API server and controller-manager.
 
-There is no kubelet. A wrapper of kubectl ignores the pod's phase, and runs the program of `kubectl exec` on this host.
+A thread stands for the kubelets, and a wrapper of kubectl runs the program of `kubectl exec` on this host.
 """
 
 import json
@@ -10,9 +10,11 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -20,7 +22,7 @@ import pytest
 from cryptography import x509
 
 from nodebake import kubectl_plugin
-from nodebake.agent.kube.client import APPLY
+from nodebake.agent.kube.client import APPLY, MERGE, Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import CONFIG_MAPS, NODES
 from nodebake.builder.credentials.kubeconfig import Credential, kubeconfig
@@ -30,10 +32,11 @@ from tests.support import samples
 from tests.support.kubernetes.plane import Stand, begun, eventually, is_ready
 from tests.support.machines.layout import on_loopback
 
+PODS = "/api/v1/namespaces/kube-system/pods"
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 KUBECTL = """#!/bin/bash
-set -- "${{@/--wait=false/--force}}" # no kubelet confirms a deletion
-if [[ " $* " != *" exec "* ]]; then exec {kubectl} "${{@/status.phase=Running/status.phase=Pending}}"; fi
+echo "$$ $*" >>~/kubectl.log
+if [[ " $* " != *" exec "* ]]; then exec {kubectl} "$@"; fi
 echo "$*" >~/last-exec
 while [ "$1" != -BIc ]; do shift; done
 cd "$(mktemp -d -p "$HOME")" && exec {python} "$@"
@@ -48,7 +51,7 @@ def stand(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
             stand.applied(1)
         for name, status in (("control-1", "Unknown"), ("control-2", "True"), ("control-3", "True")):
             metadata = {"name": name, "labels": {"node-role.kubernetes.io/control-plane": ""}}
-            stand.admin.call("POST", NODES, {"metadata": metadata})
+            stand.admin.call("POST", NODES, {"metadata": metadata, "status": {"nodeInfo": {"architecture": "amd64"}}})
             stand.ready(name, status)
         controllers = "--controllers=-nodelifecycle,-deployment,-daemonset"  # Nodes stay Ready, and get no other pods
         with stand.machine.running("kube-controller-manager.service", controllers, "--leader-elect=false"):
@@ -59,6 +62,27 @@ def stand(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 class Workstation:
     stand: Stand
     folder: Path
+    kubelets: set[str] = field(default_factory=lambda: {"control-2", "control-3"})  # those that start pods
+
+    def run_kubelets(self, api: Api, stop: threading.Event) -> None:
+        while not stop.wait(0.05):
+            for pod in api.items(PODS):
+                path = f"{PODS}/{pod['metadata']['name']}"
+                with suppress(ApiError):  # the pod is gone
+                    if "deletionTimestamp" in pod["metadata"]:
+                        api.call("DELETE", path, query={"gracePeriodSeconds": "0"})
+                    elif pod["spec"]["nodeName"] in self.kubelets and pod["status"]["phase"] == "Pending":
+                        api.call("PATCH", f"{path}/status", {"status": {"phase": "Running"}}, kind=MERGE)
+
+    def kubectl_runs(self, word: str) -> list[int]:
+        """Return the process ID of each run of kubectl with this argument."""
+        lines = map(str.split, (self.folder / "kubectl.log").read_text().splitlines())
+        return [int(pid) for pid, *words in lines if word in words]
+
+    def lose_the_server(self) -> None:
+        """Let a running command's API server fail. A connection that works would outlast the kubeconfig."""
+        self.log_in("alice", server="https://127.0.0.1:1")
+        os.kill(self.kubectl_runs("proxy")[-1], signal.SIGTERM)
 
     def install(self, name: str, text: str) -> None:
         (self.folder / name).write_text(text)
@@ -120,11 +144,20 @@ def workstation(stand: Stand, binaries: Path, tmp_path: Path) -> Iterator[Workst
     workstation.install("kubectl", KUBECTL.format(kubectl=binaries / "kubectl", python=sys.executable))
     workstation.install("kubectl-nodebake", Path(kubectl_plugin.__file__).read_text())
     workstation.log_in("alice", "system:masters")
-    yield workstation
+    stop = threading.Event()
+    identity = Identity(stand.authority, tmp_path / "kubelets.pem", "kubelets", "system:masters")
+    with closing(Api(stand.server, stand.authority.certificate, identity)) as api:
+        kubelets = threading.Thread(target=workstation.run_kubelets, args=[api, stop])
+        kubelets.start()
+        yield workstation
+        try:
+            eventually(lambda: not list(stand.admin.items(PODS)), "no pod is left", 30)
+        finally:
+            stop.set()
+            kubelets.join()
     stand.control_plane.call("DELETE", CONFIG_MAPS, query={"fieldSelector": f"metadata.name={CONFIG_MAP}"})
     stand.admin.call("DELETE", LEASES)
     assert not list(stand.admin.items("/apis/batch/v1/jobs"))
-    assert not list(stand.admin.items("/api/v1/pods"))
 
 
 def read_until(process: subprocess.Popen[str], text: str) -> None:
@@ -161,6 +194,32 @@ def test_status_says_when_the_kubeconfig_expires(workstation: Workstation) -> No
     assert f"this kubeconfig expires on {end.date()}" in workstation.run("kubectl nodebake status")
 
 
+def test_a_command_starts_kubectl_three_times(workstation: Workstation) -> None:
+    workstation.use_contexts(control_2=workstation.stand.server, control_3=workstation.stand.server)
+    workstation.run("mkdir tmp; TMPDIR=$PWD/tmp kubectl nodebake health; rmdir tmp")
+    assert len(workstation.kubectl_runs("--namespace=kube-system")) == 3
+    assert not Path(f"/proc/{workstation.kubectl_runs('proxy')[0]}").exists()
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP, signal.SIGKILL])
+def test_the_proxy_is_private_and_ends_with_the_command(workstation: Workstation, number: signal.Signals) -> None:
+    """A terminal sends its signals to the whole process group. The fixture checks that the Job is deleted."""
+    workstation.kubelets.clear()
+    with workstation.start("mkdir tmp; TMPDIR=$PWD/tmp exec setsid kubectl nodebake health") as process:
+        eventually(lambda: bool(list(workstation.stand.admin.items(PODS))), "the command waits for its pod")
+        [path] = workstation.folder.glob("tmp/*/*")
+        assert path.is_socket() and not (path.stat().st_mode | path.parent.stat().st_mode) & 0o077
+        os.killpg(process.pid, number)
+    eventually(lambda: not path.parent.exists(), "the socket is gone", 30)
+    assert not Path(f"/proc/{workstation.kubectl_runs('proxy')[0]}").exists()
+    if number == signal.SIGKILL:
+        workstation.run("kubectl -n kube-system delete jobs --all --wait=false")
+
+
+def test_a_proxy_that_cannot_start_gives_its_reason(workstation: Workstation) -> None:
+    assert 'context "gone" does not exist' in workstation.run("kubectl nodebake health --context gone", exit_code=1)
+
+
 def test_an_upload_does_not_fill_the_disk(workstation: Workstation) -> None:
     assert "more free space" in workstation.run("truncate -s 15T big; kubectl nodebake images add big", exit_code=1)
     failing_write = "truncate -s 20M big; ulimit -f 2000; kubectl nodebake images add big"
@@ -182,8 +241,8 @@ def test_a_rollout_is_followed_through_an_outage_and_a_new_kubeconfig(workstatio
     command = "echo 'Restart the machines? [y/N] The rollout continues if you interrupt'; exec sleep 600"
     with workstation.start("exec kubectl nodebake reboot", command) as process:
         read_until(process, "updating")
-        assert not list(api.items("/api/v1/pods"))
-        workstation.log_in("alice", server="https://127.0.0.1:1")
+        eventually(lambda: not list(api.items(PODS)), "the rollout is followed without a pod", 30)
+        workstation.lose_the_server()
         read_until(process, "waiting for the API server")
         workstation.log_in("revoked")
         advice = workstation.run("kubectl nodebake status", exit_code=1)
@@ -211,7 +270,7 @@ def test_a_rollback_avoids_a_control_plane_whose_api_server_is_down(workstation:
 
 
 def test_the_next_machine_is_tried_if_no_pod_starts(workstation: Workstation) -> None:
-    workstation.run("sed -i 's/phase=Pending/&,spec.nodeName=control-3/' kubectl")
+    workstation.kubelets.remove("control-2")
     workstation.run("sed -i 's/^START_S = 120/START_S = 10/' kubectl-nodebake")
     output = workstation.run("echo y | kubectl nodebake update rollback", 'read answer; echo "$answer: $*"')
     assert "no pod has started on control-2" in output and output.count("y: update rollback") == 1
@@ -220,7 +279,7 @@ def test_the_next_machine_is_tried_if_no_pod_starts(workstation: Workstation) ->
 @pytest.mark.parametrize("dead_for_s", [0, 66])
 def test_a_living_server_answers_while_a_dead_one_is_still_ready(workstation: Workstation, dead_for_s: int) -> None:
     """The dead control-2 has the current context. Its address never answers, and its pods never start."""
-    workstation.run("sed -i 's/phase=Pending/&,spec.nodeName=control-3/' kubectl")
+    workstation.kubelets.remove("control-2")
     workstation.renew_lease("control-2", dead_for_s)
     workstation.renew_lease("control-3")
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -235,7 +294,7 @@ def test_a_living_server_answers_while_a_dead_one_is_still_ready(workstation: Wo
 
 
 def test_a_slow_machine_is_not_taken_for_a_dead_one(workstation: Workstation) -> None:
-    workstation.run("cp kubectl prompt; sed -i 's/phase=Pending/phase=Running/' kubectl")
+    workstation.kubelets.clear()
     workstation.run("sed -i 's/^SILENT_S = 15/SILENT_S = 4/' kubectl-nodebake")
     workstation.renew_lease("control-2")
     with workstation.start("kubectl nodebake status", "echo healthy") as process:
@@ -243,7 +302,7 @@ def test_a_slow_machine_is_not_taken_for_a_dead_one(workstation: Workstation) ->
         for _ in range(24):
             workstation.renew_lease("control-2")
             time.sleep(0.5)
-        (workstation.folder / "prompt").replace(workstation.folder / "kubectl")
+        workstation.kubelets.add("control-2")
         assert process.communicate()[0] == "healthy\n"
 
 
@@ -257,7 +316,7 @@ def test_a_rollback_outlasts_the_update_of_its_only_machine(workstation: Worksta
         assert (workstation.folder / "last-exec").read_text().endswith("update pause\n")
         workstation.store_rollout(RolloutState.PAUSED, "control-2")
         read_until(process, "waiting for control-2")
-        workstation.log_in("alice", server="https://127.0.0.1:1")
+        workstation.lose_the_server()
         read_until(process, "waiting for the API server")
         (workstation.folder / "updated").touch()
         workstation.store_rollout(RolloutState.PAUSED)

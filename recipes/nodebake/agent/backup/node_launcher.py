@@ -83,8 +83,9 @@ def prepare(
         _delete_job(api, NAMESPACE, name)
         raise
     in_pod = [*KUBECTL, f"--namespace={NAMESPACE}", "exec", "--stdin", pod["metadata"]["name"], "--"]
+    on_host = kubectl_plugin.on_host(node)
     # With WebSockets, a stall of 61 s ends the connection (measured with 1.37).
-    return Launcher(["env", "KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false", *in_pod, *kubectl_plugin.ON_HOST, *unit], name)
+    return Launcher(["env", "KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false", *in_pod, *on_host, *unit], name)
 
 
 def this_machine() -> System:
