@@ -19,6 +19,7 @@ from nodebake.agent.controller.objects import object_record
 from nodebake.agent.controller.objects.object_record import AppliedObject, ObjectRecord
 from nodebake.agent.controller.objects.server_side_apply import ServerSideApply
 from nodebake.agent.host.system import System
+from nodebake.agent.kube import custom_workloads
 from nodebake.agent.kube.client import MERGE, get_object
 from nodebake.agent.status.cluster import running
 from nodebake.agent.update.command.objects import changed_namespaces
@@ -317,3 +318,25 @@ def test_the_chart_of_cloudnative_pg_shows_its_operator_and_the_number_of_instan
     database.cluster.set_status(f"{PODS}/pg-1", READY)
     assert database.problems() == ["Cluster.postgresql.cnpg.io default/pg: 1 of 3 pods are updated and available"]
     assert changed_namespaces.of(api, ["Helm release cnpg/pg"]) == {"cnpg", "default"}
+
+
+def test_many_resources_need_no_request_each_for_their_replicas(
+    database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    api = database.api
+    for number, size in enumerate([0, 1, 7, 3, 3, 3]):
+        owner = operators.create(api, "default", f"other-{number}", size)
+        database.add(PODS, f"other-{number}", pod_spec(), owner)
+    api.call("PATCH", operators.path("default", "other-4"), {"spec": {"size": None}}, kind=MERGE)
+    api.call("PATCH", operators.path("default", "other-5"), {"spec": None}, kind=MERGE)
+    calls = Mock(side_effect=api.call)
+    monkeypatch.setattr(api, "call", calls)
+
+    def read() -> tuple[list[int | None], int]:
+        calls.reset_mock()
+        replicas = [owner.replicas for _, owner in sorted(custom_workloads.read(api, "default").items())]
+        return replicas, sum(call.args[1].endswith("/scale") for call in calls.call_args_list)
+
+    assert read() == ([2, 0, 1, 7, 3, None, None], 0)
+    monkeypatch.setattr(custom_workloads, "_DEFINITIONS", "/apis/missing")
+    assert read() == ([2, 0, 1, 7, 3, None, None], 7), "the API server must give the same numbers"

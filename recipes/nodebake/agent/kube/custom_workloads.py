@@ -11,6 +11,8 @@ import re
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import reduce
+from operator import getitem
 
 from nodebake.protocol.kubernetes import workloads
 from nodebake.protocol.types import Json
@@ -19,6 +21,8 @@ from .client import METADATA_LIST, Api, ApiError
 
 _KEY = re.compile(r"\w{1,63}\.[a-z0-9.-]{1,253}/[a-z0-9-]+/[a-z0-9.-]{1,253}", re.ASCII)
 _RBAC = "/apis/rbac.authorization.k8s.io/v1"
+_DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
+_FEW = 5  # resources of a kind. A definition can have a megabyte, so it saves time only for more of them
 
 
 @dataclass
@@ -113,14 +117,31 @@ def _complete(api: Api, owners: Collection[CustomWorkload], namespace: str) -> N
         with suppress(ApiError, TimeoutError):
             listed = api.items(f"/apis/{version}{scope}/{plural}")
             items = {(item["metadata"].get("namespace"), item["metadata"]["name"]): item for item in listed}
-        for owner in (owner for owner in owners if owner.kind == kind):
+        of_kind = [owner for owner in owners if owner.kind == kind]
+        for owner in of_kind:
             owner.plural = plural
             owner.written = f"{plural}/status" if f"{plural}/status" in names else plural
             owner.item = items.get((owner.namespace, owner.name), {})
-            if owner.item and f"{plural}/scale" in names and not owner.children:  # children count their own replicas
-                with suppress(ApiError, TimeoutError):  # the resource may lack the field
-                    scale = api.call("GET", f"/apis/{version}/namespaces/{owner.namespace}/{plural}/{owner.name}/scale")
-                    owner.replicas = scale["spec"].get("replicas", 0)
+        if f"{plural}/scale" in names:  # children count their own replicas
+            _add_replicas(api, version, plural, [owner for owner in of_kind if owner.item and not owner.children])
+
+
+def _add_replicas(api: Api, version: str, plural: str, owners: Collection[CustomWorkload]) -> None:
+    """Ask the subresource `scale` of each resource, or read the field that their definition names for it."""
+    group, _, version_name = version.partition("/")
+    path = ""
+    if len(owners) > _FEW:
+        with suppress(ApiError, TimeoutError, LookupError):  # an aggregated API has no definition
+            versions = api.call("GET", f"{_DEFINITIONS}/{plural}.{group}")["spec"]["versions"]
+            path = {item["name"]: item for item in versions}[version_name]["subresources"]["scale"]["specReplicasPath"]
+    for owner in owners:
+        with suppress(ApiError, TimeoutError, LookupError, TypeError):  # the resource may lack the field
+            if path:
+                replicas = reduce(getitem, path.split(".")[1:], owner.item)
+            else:
+                scale = api.call("GET", f"/apis/{version}/namespaces/{owner.namespace}/{plural}/{owner.name}/scale")
+                replicas = scale["spec"].get("replicas", 0)
+            owner.replicas = replicas if type(replicas) is int else None
 
 
 def _resources(api: Api, kinds: set[str]) -> Iterator[tuple[str, str, Json, Collection[str]]]:
