@@ -13,7 +13,7 @@ from tests.support.updates.software_changes import write_image
 
 IMAGE_BYTES = 20_000_000
 
-_SETUP = """
+SETUP = """
 export PATH=$PWD/build/site/lab:$PWD/build/site:$PATH KUBECONFIG=$PWD/build/site/lab/kubeconfig
 export KUBECACHEDIR=$PWD/kube-cache XDG_STATE_HOME=$PWD/state
 BUNDLE=$(ls -t build/updates/site-update-*.tar 2>/dev/null | head -1)
@@ -27,7 +27,7 @@ until_healthy() { timeout 120 shell only sh -c 'until nodebake status --cluster;
 until_ready() { kubectl wait deployments --all-namespaces --selector=app=app --for=condition=Available --timeout=5m; }
 """
 # A scheduled run would do the work of the command that is timed. Without its timer, a machine is not healthy.
-_START = """
+START = """
 doit lab
 until_healthy
 for folder in /etc/systemd/system/nodebake-{copies,upload}.service.d; do
@@ -37,7 +37,7 @@ done
 shell only systemctl daemon-reload
 restic init
 """
-_GROW = "kubectl apply --server-side -f applications-$SIZE.json; until_ready"
+GROW = "kubectl apply --server-side -f applications-$SIZE.json; until_ready"
 _NAME_BACKUP = (
     r"nodebake backup; nodebake backup upload; nodebake backup list | grep -o '\S*\.age' | tail -1 >backup-name"
 )
@@ -65,9 +65,6 @@ _BACK_UP_ONE = Reference("restic", "restic backup $(shell only sh -c 'echo /srv/
 _RESTORE = Reference("restic", "restic restore latest --target=/var/tmp/restored; shell only rm -r /var/tmp/restored")
 
 CASES = (
-    Case("kubectl nodebake health", _EXEC),
-    Case("kubectl nodebake status", _EXEC),
-    Case("kubectl nodebake status --cluster", _GET),
     Case("kubectl nodebake grant reader-$SIZE", _GET),
     Case("kubectl nodebake receipt", _EXEC),
     Case("kubectl nodebake diagnose --cluster", _EXEC),
@@ -122,10 +119,10 @@ def main(build_host: str, names: Sequence[str] = (), sizes: Sequence[int] = SIZE
         site = BuildHost(Project(shell.folder), "site")
         stuck = lab_commands.deployment("stuck", "default", "exit 1")
         site.file.with_name("stuck.json").write_text(json.dumps(stuck))
-        shell.run(_SETUP + _START)
+        shell.run(SETUP + START)
         for size in sizes:
             write_image(site, f"app-{size}", IMAGE_BYTES * size)
-            workstation = Workstation(shell.folder, f"{shell.setup}\nSIZE={size}{_SETUP}")
-            workstation.run(_GROW)
+            workstation = Workstation(shell.folder, f"{shell.setup}\nSIZE={size}{SETUP}")
+            workstation.run(GROW)
             stopwatch.run(workstation, size)
     stopwatch.report("plugin", build_host)

@@ -7,11 +7,11 @@ import pytest
 
 from nodebake import kubectl_plugin
 from nodebake.builder.commands import table
-from tests.bench import commands, lab_commands, plugin, stopwatch
+from tests.bench import commands, lab_commands, plugin, status, stopwatch
 from tests.bench.stopwatch import USUAL, Case, Shell, Stopwatch
 from tests.support.manual.command_reference import nodebake_commands, whole_usage
 
-CASES = (*commands.CASES, *lab_commands.CASES, *plugin.CASES)
+CASES = (*commands.CASES, *lab_commands.CASES, *plugin.CASES, *status.CASES)
 
 
 def test_each_command_has_a_benchmark() -> None:
