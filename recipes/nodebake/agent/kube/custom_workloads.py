@@ -137,7 +137,7 @@ def _add_replicas(api: Api, version: str, plural: str, owners: Collection[Custom
     for owner in owners:
         with suppress(ApiError, TimeoutError, LookupError, TypeError):  # the resource may lack the field
             if path:
-                replicas = reduce(getitem, path.split(".")[1:], owner.item)
+                replicas: object = reduce(getitem, path.split(".")[1:], owner.item)
             else:
                 scale = api.call("GET", f"/apis/{version}/namespaces/{owner.namespace}/{plural}/{owner.name}/scale")
                 replicas = scale["spec"].get("replicas", 0)
