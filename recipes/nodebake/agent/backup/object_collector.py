@@ -23,6 +23,7 @@ from nodebake.protocol.kubernetes import generated
 from nodebake.protocol.kubernetes.workloads import controller_of, custom_owner
 from nodebake.protocol.types import Json
 
+from ..backup_store.bound_claims import RESULT
 from ..backup_store.objects import Objects, State
 from ..host.log import printable
 from ..kube.client import METADATA_LIST, Api, get_object
@@ -341,6 +342,8 @@ def saved_form(item: Json) -> Json:
     saved = {**saved, "metadata": saved["metadata"] | kept}
     if (item["apiVersion"], item["kind"]) == ("v1", "PersistentVolumeClaim"):
         saved["spec"] = item["spec"]
+    if RESULT in (annotations := saved["metadata"].get("annotations", {})):  # each run changes it
+        saved["metadata"]["annotations"] = {key: value for key, value in annotations.items() if key != RESULT}
     return saved
 
 

@@ -14,7 +14,7 @@ from functools import partial
 
 from nodebake.protocol.errors import AgentError
 
-from ..backup_store import bound_claims, catalog, lease, maintenance, objects, proofs, repair, session, target_status
+from ..backup_store import bound_claims, catalog, lease, maintenance, objects, proofs, session, target_status
 from ..backup_store.bound_claims import Claim
 from ..backup_store.session import Session
 from ..backup_store.target_status import TargetStatus
@@ -183,10 +183,7 @@ def _run(opened: Session, jobs: Sequence[Job], due: Callable[[], list[Job]] = li
     first_jobs = {job.namespace for job in jobs}
     slow_namespaces: set[str] = set()
     scheduled_at = time.monotonic()
-    # The repository of an unfinished copy may have remains, which repair.prepare() must see first.
-    uids = [claim.uid for job in jobs for claim in job.chosen if not claim.result.unfinished_since]
-    repositories = [catalog.current_repository(opened.contents, uid) for uid in uids]
-    with repair.creating(opened.contents, repositories), ThreadPoolExecutor(_MAX_JOBS) as pool:
+    with ThreadPoolExecutor(_MAX_JOBS) as pool:
         try:
             while running or waiting or not outcomes.empty():
                 if opened.should_end.is_set():

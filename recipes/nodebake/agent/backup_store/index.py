@@ -17,7 +17,6 @@ import time
 import uuid
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterator
-from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
@@ -156,7 +155,6 @@ class Contents:
         unknown_keys: The digests of backup keys that have written here, and that this machine lacks.
         files: The name of each repository -> its `config`, `locks/*` and `snapshots/*`.
         unreadable: The directories of the repositories that were renamed because nothing could open them.
-        creations: The name of a repository -> its creation by repair.creating().
         lease: The lease of a writer, or None.
     """
 
@@ -166,7 +164,6 @@ class Contents:
         self.keys = repository.keys(target.system)
         self.problems: list[str] = []
         self.files: dict[str, set[str]] = defaultdict(set)
-        self.creations: dict[str, Future[None]] = {}
         self._lock = threading.Lock()
         parts = ("config", "locks/*", "snapshots/*")
         names = target.find("index/*", *(f"{top}/{part}" for top in ("restic-*", "claims-*/*") for part in parts))

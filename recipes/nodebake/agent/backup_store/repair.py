@@ -12,14 +12,9 @@ from __future__ import annotations
 import logging
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
-
-from nodebake.protocol.errors import AgentError
 
 from .catalog import DAMAGED
 from .index import UNREADABLE, Contents, Entry, Index, Moment
@@ -27,29 +22,9 @@ from .repository import Repository, RepositoryError
 
 log = logging.getLogger(__name__)
 
-_CREATIONS = 4  # at the same time
-
-
-@contextmanager
-def creating(contents: Contents, repositories: Sequence[Repository]) -> Iterator[None]:
-    """Create the missing repositories in the background. Each takes seconds, but little processor time."""
-    missing = [repository for repository in repositories if not contents.files.get(repository.name)]
-    pool = ThreadPoolExecutor(_CREATIONS)
-    try:
-        with suppress(AgentError, OSError):  # prepare() tries again
-            _mark_awaited(contents, missing)
-            contents.creations = {repository.name: pool.submit(_create, contents, repository) for repository in missing}
-        yield
-    finally:
-        pool.shutdown(cancel_futures=True)
-        contents.creations = {}
-
 
 def prepare(contents: Contents, repository: Repository, *, is_unfinished: bool) -> None:
     """Make a repository ready for a copy. After an unfinished copy, let restic find the data that has arrived."""
-    creation = contents.creations.pop(repository.name, None)
-    if creation and not creation.cancel():  # no claim waits for the repositories of other namespaces
-        creation.result()
     files = contents.files.get(repository.name, set())
     if "config" in files:
         if not (is_unfinished or _is_locked(contents, repository) or repository.name in contents.index.damaged):
@@ -65,8 +40,12 @@ def prepare(contents: Contents, repository: Repository, *, is_unfinished: bool) 
             return
     if files or is_unfinished:
         _set_aside(contents, repository)
-    _mark_awaited(contents, [repository])
-    _create(contents, repository)
+    log.debug("creating the repository %s", repository.name)
+    if repository.is_of_claim and repository.name not in contents.index.awaited:
+        contents.change(lambda index: replace(index, awaited=[*index.awaited, repository.name]))
+    repository.run("init", "--quiet")
+    contents.files[repository.name] = {"config"}
+    contents.note(lambda index: index.with_pruned(repository.name))
 
 
 def unlock(contents: Contents, repository: Repository) -> None:
@@ -108,20 +87,6 @@ def check(contents: Contents, repository: Repository, subset: str) -> None:
             return
     if was_damaged:
         contents.change(partial(_marked, repository.name, False))
-
-
-def _mark_awaited(contents: Contents, repositories: Sequence[Repository]) -> None:
-    names = {repository.name for repository in repositories if repository.is_of_claim} - set(contents.index.awaited)
-    if names:
-        contents.change(lambda index: replace(index, awaited=[*index.awaited, *sorted(names)]))
-
-
-def _create(contents: Contents, repository: Repository) -> None:
-    log.debug("creating the repository %s", repository.name)
-    contents.require_lease()
-    repository.create()
-    contents.files[repository.name] = {"config"}
-    contents.note(lambda index: index.with_pruned(repository.name))
 
 
 def _is_locked(contents: Contents, repository: Repository) -> bool:

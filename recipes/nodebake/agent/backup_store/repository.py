@@ -43,7 +43,6 @@ _LASTING_FAULT = re.compile(rb"retrying after (\d\d[\d.]*s|\d+m\d)")
 _OPEN = ("cat", "--no-lock", "config")
 _NOT_OPENED = (1, 10, 12)  # restic's exit codes for a failure, a missing `config`, and no key that fits
 _SHORTEST_CONFIG = 32  # bytes of a nonce and a signature. With fewer, restic crashes as if it had no memory
-_SLOWDOWN = 4  # see Repository.create()
 # restic stores a snapshot only if this program succeeds. The second pipe confirms that the first one had all data.
 _CONFIRMED_INPUT = ("/bin/sh", "-c", 'cat "/dev/fd/$0" && read -r _ < "/dev/fd/$1"')
 
@@ -100,16 +99,6 @@ class Repository:
         """Run a command of restic in a working directory, and return its output. Raise RepositoryError."""
         with self._running(arguments, directory=directory) as restic:
             return restic.output.read().decode(errors="replace")
-
-    def create(self) -> None:
-        """Create the repository, or raise RepositoryError.
-
-        restic measures how much of scrypt fits into half a second, and each later start repeats that work. The work
-        protects weak passwords, but ours have 256 random bits. No option lowers it, so restic is slowed down while it
-        measures.
-        """
-        with self._running(["init", "--quiet"]) as restic:
-            restic.slow_down(_SLOWDOWN)
 
     def snapshots(self, *ids: str) -> list[Json]:
         """Return the snapshots with these IDs, or all, as restic describes them."""

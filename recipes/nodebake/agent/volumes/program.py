@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import logging
 import re
-import signal
 import subprocess
 import threading
-import time
 from collections.abc import Mapping, Sequence
 from typing import IO, cast
 
@@ -17,7 +15,6 @@ from ..host.log import printable
 log = logging.getLogger(__name__)
 
 _KEPT_ERRORS = 2000  # bytes
-_SLICE_S = 0.01
 
 
 class Program:
@@ -69,16 +66,6 @@ class Program:
         code = self._process.wait()
         self._reader.join(5)  # a child of the program may keep the pipe open
         return code
-
-    def slow_down(self, factor: int) -> None:
-        """Let the program run for only one part of the time in `factor`, until it ends. Nothing reads its output."""
-        while self._process.poll() is None:
-            try:
-                self._process.send_signal(signal.SIGSTOP)
-                time.sleep((factor - 1) * _SLICE_S)
-            finally:
-                self._process.send_signal(signal.SIGCONT)
-            time.sleep(_SLICE_S)
 
     def wait_for_errors(self, seconds: float) -> None:
         """Give a program that is ending time to write the rest of standard error."""

@@ -1,7 +1,6 @@
 """Run a program whose output is a stream."""
 
 import signal
-import sys
 from contextlib import closing
 
 import pytest
@@ -17,10 +16,3 @@ def test_a_program_is_ended_only_without_progress(monkeypatch: pytest.MonkeyPatc
     with closing(program.Program(["sh", "-c", script], must_progress=True)) as hanging:
         assert hanging.output.read() == b"done\n"
         assert hanging.wait() == -signal.SIGKILL and "no progress" in hanging.last_errors()
-
-
-def test_a_program_that_is_slowed_down_gets_only_a_part_of_the_time() -> None:
-    code = "from time import *\nstart = monotonic()\nwhile process_time() < 0.2: pass\nprint(monotonic() - start)"
-    with closing(program.Program([sys.executable, "-Sc", code])) as busy:
-        busy.slow_down(8)
-        assert busy.wait() == 0 and float(busy.output.read()) > 0.3
