@@ -99,6 +99,22 @@ def test_machines_get_the_manual_and_no_other_pages() -> None:
     assert {file.path for file in manual.files()} == {f"{RUNBOOK}/{page.name}" for page in DOCS.glob("*.md")}
 
 
+def test_the_copy_on_the_machines_has_no_dead_links(tmp_path: Path) -> None:
+    copy = tmp_path / RUNBOOK.lstrip("/")
+    copy.mkdir(parents=True)
+    for file in manual.files():
+        (copy / Path(file.path).name).write_bytes(file.data or b"")
+    assert [link for page in copy.iterdir() for link in broken_links(page)] == []
+    assert "(`.github/THREAT-MODEL.md` in Nodebake's repository)" in (copy / "security.md").read_text()
+
+
+def test_machines_get_a_page_unchanged_if_it_links_only_to_the_manual() -> None:
+    copies = {Path(file.path).name: file.data for file in manual.files()}
+    pages = [page for page in PAGES if all(target in PAGES for target, _ in links(page))]
+    assert DOCS / "troubleshoot.md" in pages
+    assert [page.name for page in pages if copies[page.name] != page.read_bytes()] == []
+
+
 def test_every_exit_code_is_described() -> None:
     section = runbook.section("nodebake-exit-codes")
     assert [code for code in ExitCode if code not in FIRST_BOOT_REASONS and f"\n| {code} |" not in section] == []

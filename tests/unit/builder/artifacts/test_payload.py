@@ -12,7 +12,6 @@ from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.util.errors import BakeError
 from tests.support import samples
 from tests.support.builder import artifacts
-from tests.support.manual.runbook import DOCS
 
 
 @pytest.fixture
@@ -53,7 +52,7 @@ def test_every_machine_has_the_manual(parts: artifacts.Parts) -> None:
     cluster = samples.external_etcd()
     for node in (cluster.workers[0], cluster.etcd_members[0], cluster.control_planes[0]):
         files = {file.path: file.data for file in parts.payload(cluster, node)}
-        assert all(files[f"/opt/nodebake/runbook/{page.name}"] == page.read_bytes() for page in DOCS.glob("*.md"))
+        assert all(files[page.path] == page.data for page in manual.files())
 
 
 def test_without_flannel_there_is_no_flanneld(parts: artifacts.Parts) -> None:
