@@ -1,4 +1,4 @@
-"""Convert what Nodebake 0.3 has left on a machine and in the cluster. See recipes/docs/upgrade-nodebake.md.
+"""Convert what Nodebake 0.3 has left on a machine and in the cluster. The changelog has the steps.
 
 `nodebake apply` moves one machine, because 0.3 lets an artifact's own agent install it. convert() runs before that
 installation commits, so an interruption leaves a machine that runs 0.3 and can be converted again. Control planes that

@@ -87,9 +87,7 @@ FLANNEL_NODES: Final = 1_000
 # In the pod network of each node: the network's own address, the broadcast address and the bridge.
 RESERVED_PER_NODE: Final = 3
 _DIVIDE: Final = "Split them into several clusters."
-_WARNING_NAMES: Final = (
-    "recipes/docs/warnings.md lists all names, and recipes/docs/upgrade-nodebake.md the former ones."
-)
+_WARNING_NAMES: Final = "recipes/docs/warnings.md lists all names, and the changelog the former ones."
 
 
 def load(

@@ -317,8 +317,7 @@ class Kind(StrEnum):
         "skipped-release",
         Group.BUILD,
         "",
-        "the site has [skipped a release of Nodebake](upgrade-nodebake.md#clusters-with-04), so its cluster refuses "
-        "the update",
+        "the site has [skipped a release of Nodebake](upgrade-nodebake.md), so its cluster refuses the update",
     )
     OLD_SECURITY_INDEX = (
         "old-security-index",
