@@ -213,18 +213,17 @@ def test_a_listed_file_that_has_changed_is_built_again(build: Build) -> None:
 
 
 def test_verify_refuses_every_changed_or_unlisted_file(build: Build, tmp_path: Path) -> None:
-    verifier = Verifier(build)
     copy = tmp_path / "renamed"
     content = (build.paths.folder / SEED).read_bytes()
     copy.write_bytes(content)
-    assert verifier.verify(copy).startswith(f"{SEED} of the cluster ha, intact")
+    assert Verifier(build).verify(copy).startswith(f"{SEED} of the cluster ha, intact")
     for other in (content + b"\0", content[:-1], content.upper(), b"seeds/removed.iso"):
         copy.write_bytes(other)
         with pytest.raises(BakeError, match="it was changed"):
-            verifier.verify(copy)
-    for path in (tmp_path, tmp_path / "missing", Path("/dev/zero")):
+            Verifier(build).verify(copy)
+    for path in (tmp_path / "missing", Path("/dev/zero")):
         with pytest.raises(BakeError, match="not a regular file"):
-            verifier.verify(path)
+            Verifier(build).verify(path)
 
 
 def test_verify_knows_the_files_of_every_build(build: Build, tmp_path: Path) -> None:
@@ -263,6 +262,79 @@ def test_verify_accepts_an_accompanying_list_only_with_the_clusters_signature(bu
         Verifier(build).verify(copy / SEED)
 
 
+@pytest.fixture
+def clean(build: Build) -> Build:
+    """The build without its leftover, and with a second seed."""
+    (build.paths.seeds / "removed.iso").rename(build.paths.seeds / "worker-2.iso")
+    finish_with(build, "seeds/worker-2.iso")
+    return build
+
+
+def test_verify_takes_a_directory_and_names_what_it_has_not_checked(clean: Build, tmp_path: Path) -> None:
+    folder = clean.paths.folder
+    for name in ("os/amd64.json", "lab/control-1/disk", "replaced/admin-0.conf", "updates/ha-receipt.json"):
+        atomic.write(folder / name, b"never listed")
+    summary, unchecked = Verifier(clean).verify_directory(folder).splitlines()
+    assert summary == "6 files of the cluster ha, intact; generation unknown"
+    assert unchecked.endswith(": admin.conf, checksums/*, lab, os/*, replaced, updates/*")
+    assert Verifier(clean).verify_directory(hand_over(folder, tmp_path / "copy")) == summary
+    assert Verifier(clean).verify_directory(folder / "os").startswith("1 file of")
+    (folder / SEED).unlink()  # only a directory with the list has to be complete
+    assert Verifier(clean).verify_directory(clean.paths.seeds).startswith("1 file of")
+
+
+@pytest.mark.parametrize(
+    ("change", "target", "message"),
+    [
+        (f"echo >>{SEED}", ".", f"{SEED}: .* it was changed"),
+        (f"echo >>{SBOM}", "os", f"{SBOM}: .* it was changed"),
+        (f"rm {SEED}", ".", f"{SEED}: .* it is missing"),
+        (f"cp seeds/worker-2.iso {SEED}", "seeds", f"{SEED}: .* another name"),
+        ("touch seeds/.foreign", ".", "seeds/.foreign: .* no known SHA256SUMS"),
+        ("mkdir seeds/lab; touch seeds/lab/a.conf", "seeds", "a.conf: .* no known SHA256SUMS"),
+        ("mkdir nodes; touch nodes/worker-1.tar", ".", "worker-1.tar: .* no known SHA256SUMS"),
+        ("ln -s .. seeds/link; mkfifo seeds/pipe", ".", "link, .*pipe: .* not a regular file"),
+        ("sed -i /known_hosts/d SHA256SUMS; rm known_hosts", ".", "SHA256SUMS, .* it was changed"),
+        (f"rm SHA256SUMS {SEED}", ".", "signing.pub: .* no known SHA256SUMS"),
+        ("echo >>signing.pub", ".", "signing.pub: .* it was changed"),
+        ("mkdir empty", "empty", "empty: .* no artifact"),
+        ("mkdir ../only; touch ../only/admin.conf", "../only", "only: .* no artifact"),
+    ],
+)
+def test_verify_refuses_a_directory(clean: Build, tmp_path: Path, change: str, target: str, message: str) -> None:
+    copy = hand_over(clean.paths.folder, tmp_path / "copy")
+    bash(change, copy).check_returncode()
+    with pytest.raises(BakeError, match=message):
+        Verifier(clean).verify_directory(copy / target)
+
+
+def test_verify_notices_earlier_files_in_a_directory(clean: Build, tmp_path: Path) -> None:
+    for content in ("first", "second"):
+        shutil.copy(clean.paths.folder / SEED, tmp_path / "earlier")
+        clean.ownership.change_history(lambda history: history.extended({}), clean.secrets)
+        (clean.paths.folder / SEED).write_text(content)
+        finish_with(clean, SEED, *(["seeds/worker-2.iso"] if content == "first" else []))
+    assert Verifier(clean).verify_directory(clean.paths.seeds).endswith("intact; generation 1 to 2")
+    shutil.copy(tmp_path / "earlier", clean.paths.folder / SEED)
+    assert Verifier(clean).verify_directory(clean.paths.seeds).endswith("1, but the history is at generation 2")
+    with pytest.raises(BakeError, match=f"{SEED}: .* another build"):
+        Verifier(clean).verify_directory(clean.paths.folder)
+
+
+def test_verify_skips_the_tarball_of_an_encrypted_iso(clean: Build) -> None:
+    atomic.write(clean.paths.nodes / "control-1.tar", b"never listed")
+    encrypted = replace(clean, cluster=replace(clean.cluster, iso_passphrase=True))
+    assert Verifier(encrypted).verify_directory(clean.paths.folder).endswith("nodes/*")
+
+
+def test_verify_reports_many_files_in_a_few_lines(clean: Build) -> None:
+    for number in range(2000):
+        (clean.paths.seeds / f"{number}.iso").touch()
+    with pytest.raises(BakeError, match="and 1997 more") as caught:
+        Verifier(clean).verify_directory(clean.paths.folder)
+    assert len(str(caught.value).splitlines()) == 2
+
+
 # ---- with real components -------------------------------------------------------------------------------------------
 
 
@@ -298,6 +370,19 @@ def test_verify_knows_every_file_of_a_real_build(complete: doit_runs.BuildHost) 
     names = sorted(listed(complete.build))
     output = complete.doit("verify", *(str(complete.build / name) for name in ("admin.conf", *names)), fails=True)
     assert output.count("ERROR") == 1 and output.count("intact; generation 1\n") == len(names), output
+
+
+@pytest.mark.built
+def test_verify_takes_the_directories_of_a_real_build(complete: doit_runs.BuildHost, tmp_path: Path) -> None:
+    copy = shutil.copytree(complete.build, tmp_path / "stick")
+    folders = (complete.build, copy, complete.build / "seeds", complete.build.with_name("updates"))
+    output = complete.doit("verify", *map(str, folders))
+    assert output.count(f": {len(listed(copy))} files of the cluster small, intact; generation 1\n") == 2, output
+    assert output.count("intact") == len(folders)
+    (copy / SEED).unlink()
+    (copy / "foreign").touch()
+    output = complete.doit("verify", str(copy), fails=True)
+    assert output.count("ERROR") == 2 and "intact" not in output, output
 
 
 @pytest.mark.built

@@ -109,6 +109,28 @@ def test_each_bad_blob_is_named_before_any_upload(
     assert not service.mock_calls
     with pytest.raises(BakeError, match=message):
         Verifier(build).verify(path)
+    with pytest.raises(BakeError, match=message):
+        Verifier(build).verify_directory(path.parent)
+
+
+def test_verify_hashes_each_file_of_a_directory_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    build = limited(tmp_path)
+    bundle = write_bundle(build, CONTENT, SMALL)
+    (bundle.parent / "ha-receipt.json").touch()
+    verifier = Verifier(build)
+    monkeypatch.setattr(hashlib, "file_digest", file_digest := Mock(wraps=hashlib.file_digest))
+    assert verifier.verify_directory(bundle.parent).startswith("6 files of the cluster ha, intact")
+    assert verifier.verify_directory(build.paths.folder).startswith("6 files of the cluster ha, intact")
+    assert file_digest.call_count == 6
+
+
+def test_verify_refuses_a_directory_with_another_sites_bundle(tmp_path: Path) -> None:
+    north = site(tmp_path, "north")
+    write_bundle(site(tmp_path, "south"), SMALL)
+    write_bundle(north, SMALL)
+    assert "intact" in Verifier(north).verify_directory(north.paths.folder)
+    with pytest.raises(BakeError, match=r"south-update-1\.tar: .* no known SHA256SUMS of this cluster"):
+        Verifier(north).verify_directory(north.paths.shared_updates)
 
 
 def test_a_build_repairs_a_damaged_blob(tmp_path: Path) -> None:

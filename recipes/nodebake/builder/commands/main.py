@@ -21,7 +21,7 @@ from nodebake.builder.sources.binaries import with_sources
 from nodebake.builder.tasks import stops
 from nodebake.builder.tasks.steps.admin import kubeconfigs
 from nodebake.builder.util import atomic
-from nodebake.builder.util.errors import BakeError, BakeErrors, single_errors
+from nodebake.builder.util.errors import BakeError, BakeErrors, printable, single_errors
 from nodebake.builder.util.progress import warning_line
 from nodebake.builder.util.warnings import WarningLog
 from nodebake.protocol.updates.rotation import CA, KINDS
@@ -127,18 +127,19 @@ def _owner(cluster: Cluster, word: str) -> str:
 
 
 def verify(build: Build, names: Sequence[str]) -> None:
-    """Print a line for each intact artifact.
+    """Print a line for each intact artifact, and a summary for each intact directory.
 
     Raises:
-        BakeErrors: With an error for each file that is not an intact artifact.
+        BakeErrors: With the errors of all other paths.
     """
     verifier = Verifier(replace(build, generates=False))
     errors = list[BakeError]()
     for name in names:
+        check = verifier.verify_directory if Path(name).is_dir() else verifier.verify
         try:
-            print(f"{name}: {verifier.verify(Path(name))}", flush=True)
+            print(printable(f"{name}: {check(Path(name))}"), flush=True)
         except BakeError as error:
-            errors.append(error)
+            errors += single_errors(error)
     if errors:
         raise BakeErrors(errors)
 

@@ -186,6 +186,7 @@ _ROWS: Sequence[Command] = (
         "verify",
         with_lock(main.verify),
         "check that artifacts are unchanged and belong to this cluster",
+        "A `FILE` can also be a directory, such as `build/<cluster>` or a copy of `build/updates`.",
         operands={"FILE": "+"},
         options=_STORE,
     ),

@@ -10,7 +10,7 @@ import hashlib
 import io
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import takewhile
 from pathlib import Path
 from typing import BinaryIO, cast
@@ -85,17 +85,20 @@ def listed(path: Path, checksums: Path) -> dict[str, str]:
     return {name: digest for digest, name in lines}
 
 
-def faults(folder: Path, digests: Mapping[str, str]) -> list[str]:
+def _sha256_of(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def faults(folder: Path, digests: Mapping[str, str], sha256_of: Callable[[Path], str] = _sha256_of) -> list[str]:
     """Describe each file that differs from its SHA-256 (hex). The keys of `digests` are paths below the folder."""
     clauses = []
     for name, digest in digests.items():
         try:
             if not (folder / name).is_file():
                 clauses.append(f"{name} is missing")
-                continue
-            with (folder / name).open("rb") as file:
-                if hashlib.file_digest(file, "sha256").hexdigest() != digest:
-                    clauses.append(f"{name} is damaged")
+            elif sha256_of(folder / name) != digest:
+                clauses.append(f"{name} is damaged")
         except OSError as error:
             clauses.append(f"{name} is unreadable ({error.strerror})")
     return clauses
