@@ -26,8 +26,17 @@ from nodebake.builder.util.statefile import StateFile
 
 
 def of(cluster: Cluster) -> StateFile:
-    """Return the lock file of a cluster. All sites whose base files are in one directory share sites.lock there."""
-    return beside(cluster.base_file.with_name("sites") if cluster.base_file else cluster.file)
+    """Return the lock file of a cluster. Sites with a base file share sites.lock, usually beside that file.
+
+    A base file's folder that does not contain the site may be a vendor's, which the next release replaces. So no lock
+    file is created there, but an existing one stays in use.
+    """
+    if not cluster.base_file:
+        return beside(cluster.file)
+    shared = beside(cluster.base_file.with_name("sites"))
+    if cluster.file.is_relative_to(cluster.base_file.parent) or shared.path.exists():
+        return shared
+    return beside(cluster.file.with_name("sites"))
 
 
 def beside(cluster_file: Path) -> StateFile:

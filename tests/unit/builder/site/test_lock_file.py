@@ -38,6 +38,29 @@ def test_the_lock_file_is_named_after_the_cluster_file(name: str, lock: str) -> 
     assert lock_file.beside(Path("site", name)).path == Path("site", lock)
 
 
+@pytest.mark.parametrize(
+    ("file", "base", "existing", "lock"),
+    [
+        ("ha.yaml", "base.yaml", [], "sites.lock"),
+        ("sites/ha.yaml", "../base.yaml", [], "sites.lock"),
+        ("ha.yaml", "product/base.yaml", [], "sites.lock"),
+        ("sites/ha.yaml", "../product/base.yaml", [], "sites/sites.lock"),
+        ("ha.yaml", "product/base.yaml", ["product/sites.lock"], "product/sites.lock"),
+        ("ha.yaml", "product/base.yaml", ["product/sites.lock", "sites.lock"], "product/sites.lock"),
+    ],
+)
+def test_no_lock_file_is_created_in_a_vendors_folder(
+    tmp_path: Path, file: str, base: str, existing: list[str], lock: str
+) -> None:
+    host = Host(tmp_path)
+    for folder in ("sites", "product"):
+        (tmp_path / folder).mkdir()
+    for name in ("base.yaml", "product/base.yaml", *existing):
+        host.file(name, "{}")
+    build = host.create_build(host.file(file, f"{FILE}base: {base}\n"))
+    assert build.host.choices.path == tmp_path / lock
+
+
 def test_a_build_leaves_only_its_four_files_beside_the_cluster_file(host: Host) -> None:
     host.file(".ha.lock.killed", "{")
     host.build(host.root / "ha.yaml")
