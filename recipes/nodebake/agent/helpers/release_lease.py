@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import socket
 
-from nodebake.protocol import paths
-
 from ..host.identity import identity
 from ..host.system import System
-from ..kube import api_servers, masters
+from ..kube import masters
 from ..kube.client import Api, get_object
 
 LEASE = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-controller-manager"
@@ -21,19 +19,11 @@ LEASE = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-control
 def main() -> None:
     system = System()
     host_name = socket.gethostname()
-    if _is_unique(system, host_name):
+    # The Lease names its holder by the host name. On the operator's own Linux, all machines may be called localhost,
+    # and a standby would then free the Lease of a leader that still acts. Only a node's name is surely unique.
+    if identity(system).node in (host_name.lower(), host_name.lower().partition(".")[0]):
         with masters.connect(system, "nodebake:release-lease") as api:
             release(api, host_name)
-
-
-def _is_unique(system: System, host_name: str) -> bool:
-    """Return whether a host name stands for this control plane alone.
-
-    The Lease names its holder by the host name. On the operator's own Linux, all machines may be called localhost,
-    and a standby would then free the Lease of a leader that still acts.
-    """
-    is_named_as_node = identity(system).node in (host_name.lower(), host_name.lower().partition(".")[0])
-    return is_named_as_node or len(api_servers.listed(system.text(paths.API_SERVERS) or "")) == 1
 
 
 def release(api: Api, host_name: str) -> None:

@@ -13,22 +13,19 @@ from nodebake.protocol import paths
 
 
 @pytest.mark.parametrize(
-    ("host_name", "control_planes", "is_freed"),
+    ("host_name", "is_freed"),
     [
-        ("control-1", 3, True),
-        ("Control-1.example.test", 3, True),
-        ("localhost.localdomain", 1, True),
-        ("localhost.localdomain", 3, False),
-        ("control-2", 3, False),
+        ("control-1", True),
+        ("Control-1.example.test", True),
+        ("localhost.localdomain", False),
+        ("control-2", False),
     ],
 )
 def test_a_host_name_that_a_running_leader_may_share_frees_no_lease(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, host_name: str, control_planes: int, is_freed: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, host_name: str, is_freed: bool
 ) -> None:
     system = System(tmp_path)
     write_atomic(system.path(paths.NODE_ENV), "NODE_NAME=control-1\n")
-    servers = [f"control-{number} 192.0.2.{number}\n" for number in range(1, control_planes + 1)]
-    write_atomic(system.path(paths.API_SERVERS), "".join(servers))
     lease = {"spec": {"holderIdentity": f"{host_name}_0123"}}
     api = Mock(call=Mock(return_value=lease))
     monkeypatch.setattr(release_lease, "System", lambda: system)
