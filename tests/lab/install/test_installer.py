@@ -166,8 +166,8 @@ def test_a_taken_address_stops_the_installer_until_it_is_free(bake: Baker) -> No
         before = [disk.last_write() for disk in machine.disks]
         taken = [f"{machine.node.address}/32", "dev", "lab"]
         lab.namespaces.run(["ip", "address", "add", *taken])
+        machine.power_on()  # the bridge takes the address of one of its new ports
         mac = lab.namespaces.run(["ip", "-brief", "link", "show", "lab"]).stdout.split()[2]
-        machine.power_on()
         screen = " ".join(machine.expect("Or type ignore:", failures=WRITING).split())
         assert f"the device {mac} already has this machine's address {machine.node.address}" in screen
         assert [disk.last_write() for disk in machine.disks] == before
