@@ -146,7 +146,7 @@ def test_a_build_ends_with_a_summary_and_the_next_steps(first: FirstBuild) -> No
 
 def test_the_installer_requires_the_disk_that_the_summary_names(first: FirstBuild, small: BuildHost) -> None:
     [gib] = re.findall(r"^control-plane +(\d+) GiB +\d+ GiB +control-1$", first.output, re.MULTILINE)
-    assert f'"disk_gib": {gib}}}'.encode() in (small.build / "seeds/control-1.iso").read_bytes()
+    assert f'"disk_gib": {gib},'.encode() in (small.build / "seeds/control-1.iso").read_bytes()
 
 
 @pytest.mark.parametrize(
