@@ -417,7 +417,7 @@ class Stand:
         # kube-controller-manager remembers the last heartbeat of a name across tests. Without a new heartbeat, it may
         # reset the condition to Unknown within five seconds.
         condition["lastHeartbeatTime"] = f"{datetime.now(UTC):%FT%TZ}"
-        patch = {"status": {"conditions": [condition]}}
+        patch = {"status": {"conditions": [condition], "nodeInfo": {"architecture": "amd64"}}}
         self.admin.call("PATCH", f"{NODES}/{name}/status", patch, kind="application/strategic-merge-patch+json")
 
     def labels(self, name: str) -> Mapping[str, str]:
