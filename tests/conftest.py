@@ -176,6 +176,7 @@ class Project:
             stderr=subprocess.STDOUT,
             text=True,
         )
+        assert done.returncode >= 0, f"killed by signal {-done.returncode}:\n{done.stdout}"
         assert (done.returncode != 0) == fails, done.stdout
         return done
 

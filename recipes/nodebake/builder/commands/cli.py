@@ -1,7 +1,6 @@
 """The main program of `doit`, in a site and in Nodebake's checkout."""
 
 import json
-import signal
 import sys
 import traceback
 from collections.abc import Mapping, Sequence
@@ -24,18 +23,25 @@ from nodebake.protocol.versions import NODEBAKE_VERSION
 def main(words: Sequence[str]) -> int:
     """Run a command line, given without the program's name. Return the exit code."""
     try:
-        with full_disk_errors():
-            result = _execute(words)
-    except BakeError as error:
-        result = Result("", {}, single_errors(error))
+        return _run(words)
     except KeyboardInterrupt:
         print("Interrupted. Run the command again to continue.", file=sys.stderr)
         return ExitCode.INTERRUPTED
     except Exception as error:  # Python would exit with 1, which pipelines take for the differences of `doit diff`
-        if not output.discard_if_closed(error):
+        if not output.discard_if_closed(error):  # as in `doit info | head`
             traceback.print_exc()
         return ExitCode.ERROR
-    return _report(result, as_json="--json" in words) if isinstance(result, Result) else result or ExitCode.SUCCESS
+
+
+def _run(words: Sequence[str]) -> int:
+    try:
+        with full_disk_errors():
+            result = _execute(words)
+    except BakeError as error:
+        result = Result("", {}, single_errors(error))
+    code = _report(result, as_json="--json" in words) if isinstance(result, Result) else result or ExitCode.SUCCESS
+    sys.stdout.flush()  # at exit, a closed pipe would cause a message
+    return code
 
 
 def _execute(words: Sequence[str]) -> Result | int | None:
@@ -50,8 +56,6 @@ def _execute(words: Sequence[str]) -> Result | int | None:
     command, rest = table.select(words)
     command_line.options = command.parser().read(rest)
     command_line.needs_all_files = command.name in ("run", "diff", "rehearse", "reveal", "export")
-    if command.name != "run":
-        signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # `doit info | head` must not end with a traceback
     return command.run(*map(command_line.options.pop, command.operands))
 
 

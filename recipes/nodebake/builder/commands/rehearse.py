@@ -154,7 +154,6 @@ def _limits(old: Cluster, new: Cluster, *, has_new_system: bool) -> list[str]:
 def _temporary_lab(folder: Path) -> Iterator[tuple[Path, Namespaces]]:
     """Yield runs.isolated(). Neither a closed pipe or terminal nor a second Ctrl-C prevents the cleanup."""
     host.prepare_process()
-    signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # nohup
         signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
     with safe_interrupts(), runs.isolated(folder) as lab:
