@@ -16,7 +16,7 @@ from nodebake.builder.lab.host import wait
 from nodebake.protocol import paths
 from tests.conftest import Project
 from tests.lab.harness import updates, workload
-from tests.lab.harness.checks import apply, get
+from tests.lab.harness.checks import apply, condition, get, items
 from tests.lab.harness.container import Container
 from tests.lab.harness.lab import Lab
 from tests.lab.harness.scenario import switched_on, temporary_baker, wait_healthy
@@ -276,6 +276,11 @@ def test_a_rollback_returns_to_the_other_slot(site: Site) -> None:
     assert site.has_tree() != had_tree
 
 
+def has_ready_pod(lab: Lab, node: str) -> bool:
+    pods = items(lab, "pods", "--all-namespaces", f"--field-selector=spec.nodeName={node}")
+    return any(condition(pod, "Ready") for pod in pods)
+
+
 def test_an_update_to_the_backports_kernel_and_back(site: Site, subtests: pytest.Subtests) -> None:
     def check_kernel_and_pod(*, is_backport: bool) -> None:
         assert ("~bpo" in site.worker.run("uname -v").stdout) == is_backport
@@ -290,6 +295,8 @@ def test_an_update_to_the_backports_kernel_and_back(site: Site, subtests: pytest
 
     old, new = site.slots()
     updates.carry(site.plane, updates.build(site.lab, site.project, "operatingSystem: {kernel: backports}"))
+    # While its one emulated processor starts the first pod, the worker misses its reports, and counts as offline.
+    wait(lambda: has_ready_pod(site.lab, WORKER), SECONDS, "CoreDNS is ready on the worker", 5)
     plan = site.start()
     assert "worker-1: reboots; operating system" in plan, plan
     site.expect(f"starting slot {new}")
