@@ -8,6 +8,7 @@ import tempfile
 
 from nodebake.builder.util.workers import CORES
 from tests.bench import (
+    applications,
     backups,
     boot,
     build,
@@ -62,6 +63,7 @@ BENCHMARKS = {
     "footprint": (footprint, "seconds"),
     "restore": (restore, "scale"),
     "volumes": (volumes, None),
+    "applications": (applications, None),
     "backups": (backups, None),
 }
 # These time what users type. Their main() takes the names of commands, and sizes.

@@ -1,27 +1,21 @@
 """`nodebake restore machine` with restic, the nodes' programs, the API server, the controllers and the scheduler."""
 
-import io
 import os
 import shutil
 import socket
-import sys
-import threading
 import uuid
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.backup import copy_to_node, downtime, machine_restores, node_launcher, restore
+from nodebake.agent.backup import copy_to_node, downtime, machine_restores, restore
 from nodebake.agent.backup_store import catalog, repository
-from nodebake.agent.cli import parser, restore_claim, restore_machine, restore_namespace
-from nodebake.agent.cli import restore as command
-from nodebake.agent.etcd import backup_target
+from nodebake.agent.cli import restore_claim
 from nodebake.agent.host.files import write_atomic
-from nodebake.agent.kube import masters
 from nodebake.agent.kube.client import MERGE, Api
 from nodebake.agent.kube.resources import NODES, VOLUMES
 from nodebake.agent.restore import after_restore
@@ -32,8 +26,8 @@ from nodebake.agent.volumes import set_aside
 from nodebake.agent.volumes.directory import Directory
 from nodebake.protocol.errors import AgentError, UsageError
 from nodebake.protocol.types import Json
-from tests.support.backup import backup_plane, volume_nodes
-from tests.support.backup.machine_site import SELECTED_NODE, Site, pod_spec
+from tests.support.backup import machine_site, volume_nodes
+from tests.support.backup.machine_site import SELECTED_NODE, Site, pod_spec, run
 from tests.support.kubernetes.plane import eventually
 
 pytestmark = [pytest.mark.built, pytest.mark.long, pytest.mark.needs("root")]
@@ -46,68 +40,17 @@ Capture = pytest.CaptureFixture[str]
 
 @pytest.fixture(scope="module")
 def running(binaries: Path, module_path: Path) -> Iterator[Site]:
-    with (
-        backup_plane.started(module_path, binaries) as (stand, system, programs),
-        backup_target.attached(system) as target,
-    ):
-        repository.keys(system)[-1].of_cluster(target).run("init")
-        with stand.daemon(stand.artifact(1)):
-            stand.applied(1)
-        site = Site(stand, system, programs)
-        stop = threading.Event()
-        thread = threading.Thread(target=site.run_kubelets, args=[stop])
-        # No kubelet renews a lease, so the tests set the condition Ready themselves.
-        controllers = ["--controllers=*,-daemonset", "--node-monitor-grace-period=1h", "--node-monitor-period=1s"]
-        with (
-            stand.machine.running("kube-controller-manager.service", *controllers, "--leader-elect=false"),
-            stand.machine.running("kube-scheduler.service", "--leader-elect=false"),
-        ):
-            thread.start()
-            yield site
-            stop.set()
-            thread.join()
+    with machine_site.started(module_path, binaries) as site:
+        yield site
 
 
 @pytest.fixture
 def site(running: Site, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
-    """The nodes a, b and c, and a new namespace. Only one test makes the backup that follows a restore."""
-    volume_nodes.install(monkeypatch, running.system.root, running.programs)
-    monkeypatch.setattr(node_launcher, "prepare", running.launcher)
-    monkeypatch.setattr(masters, "connect", lambda _, user: closing(running.connect(user)))
-    for module in (restore_machine, restore_namespace, restore_claim):
-        monkeypatch.setattr(module, "System", lambda: running.system)
-    for module in (restore_machine, restore_namespace, command):
-        monkeypatch.setattr(module, "local_content_service", lambda: None)
-    monkeypatch.setattr(command, "exit_on_signals", lambda: None)
+    """Only one test makes the backup that follows a restore."""
     for module in (main, main.application, restore_claim):
         monkeypatch.setattr(module, "after_restore", Mock())
-    for name in ("backups", "identity", "uploads"):  # the backup of etcd
-        monkeypatch.setattr(after_restore, name, Mock())
-    running.namespace = f"n{uuid.uuid4().hex[:4]}"
-    running.api.call("POST", "/api/v1/namespaces", {"metadata": {"name": running.namespace}})
-    eventually(lambda: bool(running.stand.found(running.path("serviceaccounts", "default"))), "pods can be created")
-    for name in "abc":
-        running.add_node(name, zone=name)
-    yield running
-    api = running.api
-    api.call("DELETE", f"/apis/apps/v1/namespaces/{running.namespace}/statefulsets")
-    api.call("DELETE", running.path("pods"), {"gracePeriodSeconds": 0})
-    for collection in (running.path("persistentvolumeclaims"), VOLUMES):
-        for item in list(api.items(collection)):
-            api.call("DELETE", f"{collection}/{item['metadata']['name']}")
-    api.call("DELETE", running.path())
-    api.call("DELETE", NODES)
-    with closing(running.connect("nodebake:apply")) as writer:
-        machine_restores.write(writer, "a", machine_restores.Progress())
-    eventually(lambda: not list(api.items(VOLUMES)), "the volumes are gone")
-
-
-def run(*words: str, answers: str = "") -> None:
-    parameters = vars(parser.build().parse_args(["restore", *words]))
-    del parameters["command"], parameters["debug"]
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sys, "stdin", io.StringIO(answers.replace(" ", "\n") + "\n"))
-        command.restore(**parameters)
+    with machine_site.renewed(running, monkeypatch):
+        yield running
 
 
 def advice(site: Site) -> str:

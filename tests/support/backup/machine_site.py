@@ -4,29 +4,41 @@ A thread stands for the kubelets, the provisioner and a CSI attacher. Nothing is
 node has the directories of its volumes, and a pod with the label `writes` then appends to a file there.
 """
 
+import io
 import json
+import sys
 import threading
 import uuid
 from collections import defaultdict
-from collections.abc import Mapping
-from contextlib import closing, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from unittest.mock import Mock
 
-from nodebake.agent.backup import node_launcher, restore, save
+import pytest
+
+from nodebake.agent.backup import machine_restores, node_launcher, restore, save
+from nodebake.agent.backup_store import repository
+from nodebake.agent.cli import parser, restore_claim, restore_machine, restore_namespace
+from nodebake.agent.cli import restore as command
+from nodebake.agent.etcd import backup_target
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
+from nodebake.agent.kube import masters
 from nodebake.agent.kube.client import MERGE, Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import NODES, VOLUMES
+from nodebake.agent.restore import after_restore
 from nodebake.agent.restore.machine.users import claims_of
 from nodebake.agent.volumes.directory import LocalVolume
 from nodebake.protocol import paths
 from nodebake.protocol.types import Json
-from tests.support.backup import volume_nodes
+from tests.support.backup import backup_plane, volume_nodes
 from tests.support.kubernetes.plane import Stand, eventually
 
 ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
+KUBELETS = "kubelets"  # the name of their thread
 SELECTED_NODE = "local.path.provisioner/selected-node"
 
 
@@ -208,6 +220,74 @@ class Site:
         with (place / "log").open("a") as file:
             print(line, file=file)
         self.acknowledged[pod].append(line)
+
+
+@contextmanager
+def started(folder: Path, binaries: Path) -> Iterator[Site]:
+    """Yield a cluster with a backup target, a controller-manager and a scheduler."""
+    with (
+        backup_plane.started(folder, binaries) as (stand, system, programs),
+        backup_target.attached(system) as target,
+    ):
+        repository.keys(system)[-1].of_cluster(target).run("init")
+        with stand.daemon(stand.artifact(1)):
+            stand.applied(1)
+        site = Site(stand, system, programs)
+        stop = threading.Event()
+        thread = threading.Thread(target=site.run_kubelets, args=[stop], name=KUBELETS)
+        # No kubelet renews a lease, so the tests set the condition Ready themselves.
+        controllers = ["--controllers=*,-daemonset", "--node-monitor-grace-period=1h", "--node-monitor-period=1s"]
+        with (
+            stand.machine.running("kube-controller-manager.service", *controllers, "--leader-elect=false"),
+            stand.machine.running("kube-scheduler.service", "--leader-elect=false"),
+        ):
+            thread.start()
+            try:
+                yield site
+            finally:
+                stop.set()
+                thread.join()
+
+
+@contextmanager
+def renewed(site: Site, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Give the site the nodes a, b and c and a new namespace, and let this process be its control plane."""
+    volume_nodes.install(monkeypatch, site.system.root, site.programs)
+    monkeypatch.setattr(node_launcher, "prepare", site.launcher)
+    monkeypatch.setattr(masters, "connect", lambda _, user: closing(site.connect(user)))
+    for module in (restore_machine, restore_namespace, restore_claim):
+        monkeypatch.setattr(module, "System", lambda: site.system)
+    for module in (restore_machine, restore_namespace, command):
+        monkeypatch.setattr(module, "local_content_service", lambda: None)
+    monkeypatch.setattr(command, "exit_on_signals", lambda: None)
+    for name in ("backups", "identity", "uploads"):  # the backup of etcd
+        monkeypatch.setattr(after_restore, name, Mock())
+    site.namespace = f"n{uuid.uuid4().hex[:4]}"
+    site.api.call("POST", "/api/v1/namespaces", {"metadata": {"name": site.namespace}})
+    eventually(lambda: bool(site.stand.found(site.path("serviceaccounts", "default"))), "pods can be created")
+    for name in "abc":
+        site.add_node(name, zone=name)
+    yield
+    api = site.api
+    api.call("DELETE", f"/apis/apps/v1/namespaces/{site.namespace}/statefulsets")
+    api.call("DELETE", site.path("pods"), {"gracePeriodSeconds": 0})
+    for collection in (site.path("persistentvolumeclaims"), VOLUMES):
+        for item in list(api.items(collection)):
+            api.call("DELETE", f"{collection}/{item['metadata']['name']}")
+    api.call("DELETE", site.path())
+    api.call("DELETE", NODES)
+    with closing(site.connect("nodebake:apply")) as writer:
+        machine_restores.write(writer, "a", machine_restores.Progress())
+    eventually(lambda: not list(api.items(VOLUMES)), "the volumes are gone")
+
+
+def run(*words: str, answers: str = "") -> None:
+    """Run `nodebake restore`."""
+    parameters = vars(parser.build().parse_args(["restore", *words]))
+    del parameters["command"], parameters["debug"]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "stdin", io.StringIO(answers.replace(" ", "\n") + "\n"))
+        command.restore(**parameters)
 
 
 def pod_spec(*claims: str) -> Json:
