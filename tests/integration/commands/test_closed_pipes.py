@@ -22,7 +22,7 @@ subprocess.run(["true"], input=bytes(1_000_000))
 def test_a_command_ends_quietly_if_nobody_reads_its_output(words):
     reader, writer = os.pipe()
     os.close(reader)
-    with open(writer, "wb") as output:
+    with os.fdopen(writer, "wb") as output:
         command = [sys.executable, "-m", "doit", *words.split()]
         done = subprocess.run(command, cwd=ROOT, stdout=output, stderr=subprocess.PIPE, text=True)
     assert done.returncode == 3
