@@ -25,6 +25,7 @@ from nodebake.builder.site.shared_cache import DOWNLOADS, link_shared_cache
 from nodebake.builder.sources.binaries import with_sources
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.http import known_hosts
+from nodebake.builder.util import sudo
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import for_this_terminal
 from nodebake.protocol.updates.generation import Generation
@@ -76,6 +77,7 @@ def read_build(*, default: Path) -> Build:
     """
     if command_line.build:
         return command_line.build
+    atexit.register(_return_to_user, BUILD)  # even if the cluster file is invalid, because the build's lock is there
     path = Path(argument("cluster") or default)
     key_file = argument("key")
     key = Key(Path(os.path.expanduser(key_file)) if key_file else None)  # noqa: PTH111 - never raises
@@ -113,7 +115,8 @@ def _read_site(key: Key, file: Path) -> Build:
     )
     with suppress(BakeError):  # only the commands that need the lock file report a damaged one
         cluster = with_sources(cluster, host)
-    atexit.register(_return_to_user, store_dir, file, host.choices.path)
+    site_files = [store_dir, ownership.beside(file, ".id"), ownership.beside(file, ".history"), host.choices.path]
+    atexit.register(_return_to_user, DOWNLOADS.resolve(), *site_files)
     return Build(
         cluster,
         host,
@@ -157,24 +160,21 @@ def requested_machines(build: Build, *kinds: str, needed_by: Collection[str] = (
     return [build.cluster.node(name) for name in names]
 
 
-def _return_to_user(store_dir: Path, cluster_file: Path, lock: Path) -> None:
-    """Under sudo, give the files that root created in the user's folders to the user.
+def _return_to_user(*tops: Path) -> None:
+    """Under sudo, give these files and directories to the user, if root has created them in the user's folders.
 
     The folders in build/lab/runs stay as they are: they hold machines' disks.
     """
-    user, group = (int(os.environ.get(name, "0")) for name in ("SUDO_UID", "SUDO_GID"))
-    if os.geteuid() != 0 or user == 0:
-        return
-    shared_cache = [DOWNLOADS.resolve()] if DOWNLOADS.is_symlink() else []
-    for top in (BUILD, store_dir, *shared_cache):
-        if top.absolute().parent.stat().st_uid != user:
+    user = sudo.caller()
+    for top in tops:
+        if not (user and top.exists() and user in (top.stat().st_uid, top.absolute().parent.stat().st_uid)):
             continue
+        paths = [top]
         for folder, folders, files in os.walk(top):
             if Path(folder).is_relative_to(BUILD / "lab"):
                 folders[:] = {"runs"}.intersection(folders)
-            for path in (Path(folder), *(Path(folder, file) for file in files)):
+            paths += [Path(folder, name) for name in (*folders, *files)]
+        for path in paths:
+            with suppress(FileNotFoundError):  # a running lab replaces its files
                 if path.lstat().st_uid == 0:
-                    os.chown(path, user, group, follow_symlinks=False)
-    for path in (ownership.beside(cluster_file, ".id"), ownership.beside(cluster_file, ".history"), lock):
-        if path.exists() and path.lstat().st_uid == 0 and path.absolute().parent.stat().st_uid == user:
-            os.chown(path, user, group, follow_symlinks=False)
+                    sudo.give(path, user)

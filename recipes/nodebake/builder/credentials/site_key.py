@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pyrage
 
-from nodebake.builder.util import atomic, samples
+from nodebake.builder.util import atomic, samples, sudo
 from nodebake.builder.util.errors import BakeError, os_errors
 from nodebake.builder.util.locks import locked
 
@@ -60,7 +60,7 @@ class SiteKey:
     def missing(self) -> BakeError:
         """Return the error for an encrypted store that no available key opens."""
         remedy = "copy the key that you saved after the first build to this path, with mode 600. Or add key=FILE"
-        if _sudo_user():
+        if sudo.caller():
             remedy += "\n  -> If you have set XDG_DATA_HOME, run sudo --preserve-env=XDG_DATA_HOME"
         return BakeError("cannot decrypt the secret store: its key is missing", where=self.path(), remedy=remedy)
 
@@ -75,7 +75,7 @@ class SiteKey:
         with os_errors("cannot write the site key", where=path, remedy=remedy):
             if not path.exists() and not samples.is_unmodified(self.cluster_file):
                 self._check_lasting(path.parent)
-            _create_directory(path.parent)
+            sudo.create_directory(path.parent, sudo.caller())
             with locked(path.parent):  # two clones may build at once
                 if not path.exists():
                     self._generate(path)
@@ -85,7 +85,7 @@ class SiteKey:
         identity = pyrage.x25519.Identity.generate()
         text = f"# The site key of the cluster {self.name}\n# public key: {identity.to_public()}\n{identity}\n"
         with atomic.atomic_write(path, mode=0o600) as out:
-            _give_to_sudo_user(out.fileno())
+            sudo.give(out.fileno(), sudo.caller())
             out.write(text.encode())
 
     def _check_lasting(self, folder: Path) -> None:
@@ -113,7 +113,7 @@ def in_ci_job() -> bool:
 def directory() -> Path:
     """Return the directory with the user's site keys. Under sudo, the user is the one who called sudo."""
     home = os.path.expanduser("~")  # noqa: PTH111 - never raises
-    if user := _sudo_user():
+    if user := sudo.caller():
         with suppress(KeyError):  # a user without an account
             home = pwd.getpwuid(user).pw_dir
     return (_data_home() or Path(home, ".local/share").absolute()) / "nodebake/keys"
@@ -122,25 +122,6 @@ def directory() -> Path:
 def _data_home() -> Path | None:
     path = Path(os.environ.get("XDG_DATA_HOME", ""))
     return path if path.is_absolute() else None
-
-
-def _sudo_user() -> int:
-    """Return the ID of the user who has called sudo, or 0."""
-    return int(os.environ.get("SUDO_UID", "0")) if os.geteuid() == 0 else 0
-
-
-def _give_to_sudo_user(file: Path | int) -> None:
-    if user := _sudo_user():
-        os.chown(file, user, int(os.environ.get("SUDO_GID", "-1")))
-
-
-def _create_directory(folder: Path) -> None:
-    """Create a private directory and its missing parents, so that they survive a power failure."""
-    if not folder.exists():
-        _create_directory(folder.parent)
-        folder.mkdir(mode=0o700, exist_ok=True)
-        _give_to_sudo_user(folder)
-        atomic.fsync(folder.parent)
 
 
 def _is_temporary(device: int) -> bool:

@@ -5,8 +5,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from nodebake.builder.site.paths import BUILD
-from nodebake.builder.util.errors import BakeError, os_errors
-from nodebake.builder.util.installation import runs_in_checkout
+from nodebake.builder.util import sudo
+from nodebake.builder.util.errors import os_errors
 
 DOWNLOADS = BUILD / "downloads"
 
@@ -21,21 +21,13 @@ def link_shared_cache() -> None:
     """
     if DOWNLOADS.is_dir():
         return
-    is_sudo = os.geteuid() == 0 and "SUDO_UID" in os.environ and Path().stat().st_uid != 0
-    cache = default_cache(os.environ.get("SUDO_USER", "") if is_sudo else "")
+    user = sudo.caller() if Path().stat().st_uid != 0 else 0  # root's own site has root's cache
+    cache = default_cache(os.environ.get("SUDO_USER", "") if user else "")
     if DOWNLOADS.is_symlink():
         cache = DOWNLOADS.resolve()
-    if is_sudo and not cache.is_dir():
-        if runs_in_checkout() and not DOWNLOADS.is_symlink():  # the build creates a plain directory for the user
-            return
-        raise BakeError(
-            "cannot create the download cache under sudo: it would belong to root",
-            where=DOWNLOADS,
-            remedy="run doit validate once without sudo",
-        )
     remedy = f"remove {DOWNLOADS} if it exists, and set XDG_CACHE_HOME to a directory that you can write to"
     with os_errors("cannot create the download cache", remedy=remedy):
-        cache.mkdir(mode=0o700, parents=True, exist_ok=True)  # it may hold images from private registries
+        sudo.create_directory(cache, user)  # private, because it may hold images from private registries
         BUILD.mkdir(exist_ok=True)
         with suppress(FileExistsError):  # the cache was removed and the link was not, or another build was faster
             DOWNLOADS.symlink_to(cache)

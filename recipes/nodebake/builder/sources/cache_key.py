@@ -6,7 +6,7 @@ import os
 import pwd
 from pathlib import Path
 
-from nodebake.builder.util import atomic
+from nodebake.builder.util import atomic, sudo
 from nodebake.builder.util.errors import BakeError
 
 _KEY_BYTES = 32
@@ -14,11 +14,9 @@ _KEY_BYTES = 32
 
 def path_for(cache: Path) -> Path:
     """Return the key's file. Under sudo, root uses the caller's key for the caller's cache."""
-    caller = os.environ.get("SUDO_UID") if os.geteuid() == 0 else None
     with contextlib.suppress(OSError):
-        owner = cache.stat().st_uid
-        if caller == str(owner) and _path_of(owner).is_file():
-            return _path_of(owner)
+        if (user := sudo.caller()) and cache.stat().st_uid == user:
+            return _path_of(user)
     return _path_of(os.geteuid())
 
 
@@ -29,7 +27,11 @@ def load(path: Path) -> bytes:
     with contextlib.suppress(OSError, BakeError):
         if path.exists() and path.stat().st_size == _KEY_BYTES:
             return path.read_bytes()
-        atomic.write(path, key, mode=0o600)
+        user = sudo.caller() if path == _path_of(sudo.caller()) else 0
+        sudo.create_directory(path.parent, user)
+        with atomic.atomic_write(path, mode=0o600) as out:
+            sudo.give(out.fileno(), user)
+            out.write(key)
     return key
 
 

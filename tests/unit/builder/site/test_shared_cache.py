@@ -67,7 +67,17 @@ def test_sudo_uses_the_existing_cache_of_its_caller(home: Path, sudo: None) -> N
     assert DOWNLOADS.readlink() == home / ".cache/nodebake"
 
 
-def test_sudo_does_not_tie_a_users_site_to_roots_cache(sudo: None) -> None:
-    with pytest.raises(BakeError, match="doit validate once without sudo"):  # a build would create keys
-        link_shared_cache()
-    assert not DOWNLOADS.parent.exists()
+@pytest.mark.needs("root")
+def test_sudo_creates_the_cache_for_its_caller(home: Path, sudo: None) -> None:
+    link_shared_cache()
+    assert DOWNLOADS.readlink() == home / ".cache/nodebake"
+    assert {path.stat().st_uid for path in (home / ".cache", DOWNLOADS)} == {1000}
+    assert not home.with_name("root").exists()
+
+
+@pytest.mark.needs("root")
+def test_sudo_in_a_site_of_root_keeps_the_cache_with_root(home: Path, sudo: None) -> None:
+    os.chown(".", 0, 0)
+    link_shared_cache()
+    assert DOWNLOADS.readlink() == home.with_name("root") / ".cache/nodebake"
+    assert DOWNLOADS.stat().st_uid == 0

@@ -51,3 +51,18 @@ def test_root_trusts_the_owner_of_the_cache_only_under_their_sudo(
     assert cache_key.path_for(tmp_path) == owners_key
     monkeypatch.setenv("SUDO_UID", str(owner + 1))
     assert cache_key.path_for(tmp_path).is_relative_to(tmp_path / "0")
+
+
+@pytest.mark.needs("root")
+@pytest.mark.parametrize("owner", [4711, 0])
+def test_a_new_key_under_sudo_belongs_to_the_owner_of_the_cache(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, owner: int
+) -> None:
+    """Otherwise the user's next build would not trust what a first build under sudo has cached."""
+    os.chown(tmp_path, owner, -1)
+    monkeypatch.delenv("XDG_STATE_HOME", raising=False)
+    monkeypatch.setattr(pwd, "getpwuid", lambda user: SimpleNamespace(pw_dir=f"{tmp_path}/{user}"))
+    monkeypatch.setenv("SUDO_UID", "4711")
+    cache_key.require_stored(cache_key.path_for(tmp_path))
+    assert (tmp_path / f"{owner}/.local/state/nodebake/cache.key").is_file()
+    assert {path.stat().st_uid for path in tmp_path.rglob("*")} == {owner}
