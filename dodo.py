@@ -205,7 +205,7 @@ def task_schema() -> Task:
 
 
 def task_lab() -> Task:
-    """boot the cluster on this host, in containers (root); images=DIR loads additional image archives"""
+    """build the cluster, and boot it on this host in containers (root); images=DIR loads more image archives"""
     return {"actions": [action(lab.up)], "task_dep": ["_check:lab", "node", "volume", "admin"]}
 
 

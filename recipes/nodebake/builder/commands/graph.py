@@ -15,6 +15,7 @@ from nodebake.builder.commands.parser import suggest
 from nodebake.builder.commands.result import Result
 from nodebake.builder.commands.site_builds import SiteBuilds
 from nodebake.builder.formats import update_directory
+from nodebake.builder.lab.host import offer_packages
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.paths import BUILD
 from nodebake.builder.sources import replaced_layers
@@ -102,6 +103,8 @@ def run(names: Sequence[str], commands: Collection[str]) -> int:
         names = names or dodo["DOIT_CONFIG"]["default_tasks"]
         command_line.tasks = names
         if not command_line.directory:
+            if "lab" in names:  # a task cannot ask, because the progress display has the terminal
+                offer_packages()
             return one_build.complete(dodo["build"], _plan(dodo, names, commands))
         if any(fnmatch(task, name) for task in ("lab", "lab:down") for name in names):
             raise sites.only_for_one("run a lab", dodo["build"])

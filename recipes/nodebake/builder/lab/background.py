@@ -126,9 +126,9 @@ def up(build: Path, cluster: Cluster, system: Path, images: Path | None) -> None
             remedy=f"correct the archives, then run {lab}/load ARCHIVE ...",
         )
     kubectl = [f"{lab}/kubectl", f"--kubeconfig={lab}/kubeconfig", "get", "nodes"]
-    print(
-        f"\n{' '.join(kubectl)}\n{host.run(kubectl, timeout=30).stdout}\nCommands for this lab, as root on this host:"
-    )
+    print(f"\n{' '.join(kubectl)}\n{host.run(kubectl, timeout=30).stdout}")
+    print(f"To use kubectl and kubectl nodebake in your shell: . {lab}/activate\n")
+    print("Commands for this lab, as root on this host:")
     commands = {
         f"{lab}/shell {cluster.nodes[0].name} [COMMAND ...]": "open a shell on a machine, or run a command there",
         f"{lab}/run COMMAND ...": "run a host command on the machines' isolated network",
@@ -274,9 +274,17 @@ def _write_commands(build: Path, cluster: Cluster, port: int) -> None:
     folder = build / "lab"
     write(folder / "kubeconfig", kubeconfig(build / f"{cluster.admins[0]}.conf", port), mode=0o600)
     write_kubectl(build)
+    write(folder / "activate", activation(folder).encode(), mode=0o644)
     write(folder / "python", f'#!/bin/sh\nexec {shlex.quote(sys.executable)} "$@"\n'.encode(), mode=0o755)  # for load
     for command in COMMANDS.iterdir():
         write(folder / command.name, command.read_bytes(), mode=0o755)
+
+
+def activation(folder: Path) -> str:
+    """Return the shell commands that select the lab in this absolute folder, its kubectl and the cluster's plug-in."""
+    kubeconfig_path = shlex.quote(str(folder / "kubeconfig"))
+    programs = shlex.quote(f"{folder}:{folder.parent}")
+    return f'export KUBECONFIG={kubeconfig_path}\nexport PATH={programs}:"$PATH"\n'
 
 
 def supervise_machines(machines: Iterable[Container], lab_pid: int, listing: Path) -> None:

@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -54,12 +55,28 @@ def missing_requirement(programs: Mapping[str, str] = PROGRAMS) -> LabError | No
     """
     if os.geteuid() != 0:
         return LabError("the lab needs root", remedy="run this command with sudo")
-    packages = {package for program, package in programs.items() if shutil.which(program, path=PATH) is None}
-    if packages:
+    if packages := _missing_packages(programs):
         return LabError(
-            "the lab needs Debian packages that are not installed", remedy=f"apt install {' '.join(sorted(packages))}"
+            "the lab needs Debian packages that are not installed", remedy=f"apt install {' '.join(packages)}"
         )
     return None
+
+
+def _missing_packages(programs: Mapping[str, str]) -> list[str]:
+    return sorted({package for program, package in programs.items() if shutil.which(program, path=PATH) is None})
+
+
+def offer_packages() -> None:
+    """Install the missing packages if root agrees at a terminal. Otherwise missing_requirement() reports them."""
+    packages = _missing_packages(PROGRAMS)
+    apt = shutil.which("apt-get", path=PATH)
+    if not (packages and apt and os.geteuid() == 0 and sys.stdin.isatty() and sys.stdout.isatty()):
+        return
+    with suppress(EOFError):
+        answer = input(f"The lab needs these packages: {' '.join(packages)}. Install them with apt? [y/N] ")
+        if answer.strip().lower() in ("y", "yes"):
+            command = [apt, "install", "--yes", "--no-remove", "--no-install-recommends", *packages]
+            subprocess.run(command, env={**os.environ, "PATH": PATH}, check=False)  # dpkg needs /usr/sbin
 
 
 def prepare() -> None:

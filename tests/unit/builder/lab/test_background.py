@@ -35,6 +35,13 @@ ADMIN = {
 }
 
 
+def test_activation_selects_the_lab_even_if_the_shell_has_another_cluster() -> None:
+    build = Path("/home/o'neil/my $site/build/fra1")
+    script = background.activation(build / "lab") + "printenv KUBECONFIG PATH"
+    output = subprocess.check_output(["sh", "-c", script], env={"KUBECONFIG": "real", "PATH": "/usr/bin"}, text=True)
+    assert output.splitlines() == [f"{build}/lab/kubeconfig", f"{build}/lab:{build}:/usr/bin"]
+
+
 def test_the_kubeconfig_points_to_the_loopback_address(tmp_path: Path) -> None:
     (tmp_path / "admin.conf").write_text(yaml.safe_dump(ADMIN))
     config = yaml.safe_load(background.kubeconfig(tmp_path / "admin.conf", 4711))
