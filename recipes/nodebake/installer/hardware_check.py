@@ -123,7 +123,7 @@ class HardwareCheck:
         free = [interface for interface in self.interfaces if interface.selector not in chosen.values()]
         if AUTOMATIC_CARD not in chosen:
             segment = Segment(self._settings.addresses.get(AUTOMATIC_CARD, ()), self._settings.neighbours)
-            chosen |= interfaces.default_choice(network, free, segment.is_behind)
+            chosen |= interfaces.default_choice(network, free, segment.leading_here)
         if reasons := interfaces.problems(network, self.interfaces, chosen):
             remedy = f"check the cables. Or correct machineNetwork {REBUILD}"
             self.problems.append(refusal(", and ".join(reasons.values()), remedy))

@@ -71,24 +71,24 @@ def scan(root: Path, *, bring_up: bool) -> list[Interface]:
 
 
 def default_choice(
-    network: Mapping[str, Any], interfaces: Sequence[Interface], is_right: Callable[[str], bool] = lambda _: True
+    network: Mapping[str, Any], interfaces: Sequence[Interface], narrow: Callable[[list[str]], list[str]] = list
 ) -> dict[str, str]:
     """Return netplan ID -> selector if no interface is named, and only one is suitable. USB may lead to the BMC.
 
-    If several interfaces have a link, `is_right` is called with each name.
+    If several interfaces have a link, `narrow` gets their names, and returns the suitable ones.
     """
     ethernets = network.get("ethernets", {})
     if AUTOMATIC_CARD not in ethernets:
         return {}
     matches = [settings.get("match", {"name": name}) for name, settings in ethernets.items()]
     suitable = [
-        item for item in interfaces if item.has_link and not item.is_usb and not any(map(item.matches, matches))
+        item.name for item in interfaces if item.has_link and not item.is_usb and not any(map(item.matches, matches))
     ]
     if len(suitable) > 1:
-        suitable = [item for item in suitable if is_right(item.name)]
+        suitable = narrow(suitable)
     # By name, as `interface` would, so that the machine keeps its network with a replaced adapter or mainboard.
     # Choices.name_files() keeps another kernel from changing that name.
-    return {AUTOMATIC_CARD: f"Name={suitable[0].name}"} if len(suitable) == 1 else {}
+    return {AUTOMATIC_CARD: f"Name={suitable[0]}"} if len(suitable) == 1 else {}
 
 
 def problems(network: Mapping[str, Any], interfaces: Sequence[Interface], chosen: Mapping[str, str]) -> dict[str, str]:

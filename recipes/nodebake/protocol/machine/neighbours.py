@@ -7,6 +7,7 @@ port for a minute.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from enum import Enum, auto
 from ipaddress import IPv4Address, IPv4Interface
 from typing import NamedTuple
@@ -49,10 +50,9 @@ class Segment:
         # Only the answer of a holder shows that the virtual IP belongs to this cluster.
         self._virtual_ips = self._nearby([neighbours.virtual_ip]) if {*self._holders} <= {*self._peers} else []
 
-    def is_behind(self, interface: str) -> bool:
-        """Return whether the gateway or a machine of the cluster answers on an interface."""
-        answers = self._ask(interface) if self._landmarks else {}
-        return any(answers[address] for address in self._landmarks)
+    def leading_here(self, interfaces: Sequence[str]) -> list[str]:
+        """Return the interfaces on which the gateway or a machine of the cluster answers."""
+        return self._answering(interfaces, self._landmarks)
 
     def check(self, interface: str, cards: Iterable[str]) -> list[Finding]:
         """Return what is wrong behind an interface. If an answer is missing, ask on the other `cards` with a link."""
@@ -64,12 +64,12 @@ class Segment:
         if not missing:
             return findings
         expected = f"the gateway or the cluster ({', '.join(missing)})"
-        for card in cards:
-            is_member = (arp.INTERFACES / card / "master").exists()  # its answers go to its bond or bridge
-            if card != interface and not is_member and any(map(self._ask(card).get, missing)):
-                problem = f"{expected} answers on {card}, but not on {interface}"
-                remedy = "check the cables and the VLAN, or use that interface. A switch can block a port for a minute"
-                return [*findings, Finding(Fault.OTHER_INTERFACE, problem, remedy)]
+        # The answers on a member go to its bond or bridge.
+        others = [card for card in cards if card != interface and not (arp.INTERFACES / card / "master").exists()]
+        if answering := self._answering(others, missing):
+            problem = f"{expected} answers on {answering[0]}, but not on {interface}"
+            remedy = "check the cables and the VLAN, or use that interface. A switch can block a port for a minute"
+            return [*findings, Finding(Fault.OTHER_INTERFACE, problem, remedy)]
         if is_silent:
             remedy = "if they are running, check the cable and the VLAN"
             findings.append(Finding(Fault.NO_ANSWER, f"no answer from {expected} on {interface}", remedy))
@@ -78,6 +78,14 @@ class Segment:
     def _nearby(self, hosts: Sequence[str]) -> list[str]:
         others = [host for host in dict.fromkeys(hosts) if host and host not in self._own]
         return [host for host in others if any(IPv4Address(host) in own.network for own in self._addresses)]
+
+    def _answering(self, interfaces: Sequence[str], hosts: Sequence[str]) -> list[str]:
+        """Return the interfaces on which one of the hosts answers. Silence takes over a second, so ask all at once."""
+        if not interfaces or not hosts:
+            return []
+        with ThreadPoolExecutor(len(interfaces)) as pool:
+            answers = dict(zip(interfaces, pool.map(self._ask, interfaces), strict=True))
+        return [interface for interface in interfaces if any(map(answers[interface].get, hosts))]
 
     def _ask(self, interface: str) -> arp.Answers:
         """Return the answers, without those of a router with proxy ARP, which also answers for arbitrary addresses."""
