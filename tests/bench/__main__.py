@@ -21,7 +21,9 @@ from tests.bench import (
     lab_commands,
     loop,
     media,
+    memory,
     models,
+    network,
     plugin,
     pulls,
     repeats,
@@ -65,6 +67,7 @@ BENCHMARKS = {
     "volumes": (volumes, None),
     "applications": (applications, None),
     "backups": (backups, None),
+    "network": (network, None),
 }
 # These time what users type. Their main() takes the names of commands, and sizes.
 TYPED_COMMANDS = {"commands": commands, "lab-commands": lab_commands, "plugin": plugin, "site-files": site_files}
@@ -85,7 +88,7 @@ def main() -> None:
     name = options.pop("benchmark")
     module = TYPED_COMMANDS.get(name) or BENCHMARKS[name][0]
     RESULTS.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="keys-", dir=RESULTS) as keys:
+    with tempfile.TemporaryDirectory(prefix="keys-", dir=RESULTS) as keys, memory.watched():
         os.environ["XDG_DATA_HOME"] = keys  # the keys of throwaway sites do not belong in the user's home
         module.main(build_host(), **options)
 

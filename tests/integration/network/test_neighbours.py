@@ -1,7 +1,7 @@
 """Broken and correct server rooms from network namespaces, as the installer, first boot and status see them."""
 
 import subprocess
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from unittest import mock
@@ -14,70 +14,18 @@ from nodebake.agent.install.checks import network_check
 from nodebake.agent.status import collect
 from nodebake.builder.render import overlays
 from nodebake.builder.render.network import node_file
-from nodebake.installer import network
-from nodebake.protocol.artifacts.installer_settings import Settings
 from nodebake.protocol.errors import InstallError
 from tests.support.builder.cluster_files import load, merged
 from tests.support.needs import require, unavailable
-from tests.support.network import server_room
-from tests.support.network.namespaces import Namespace
-from tests.support.network.server_room import Verdict, settings_of
+from tests.support.network.server_room import MACS, NAME, TEXT, Room, Verdict, settings_of
 
 pytestmark = pytest.mark.slow
 
-TEXT = """\
-apiVersion: nodebake/v1
-name: room
-machineNetwork: {subnet: 10.88.8.0/24, gateway: 10.88.8.1, interface: eno1}
-kubernetes: {virtualIP: 10.88.8.10}
-pools:
-  - {name: control, role: control-plane, count: 3, firstAddress: 10.88.8.11}
-  - {name: worker, role: worker, count: 1, firstAddress: 10.88.8.21}
-"""
-NAME = "control-2"  # has 10.88.8.12
 JUMBO = merged(TEXT, "machineNetwork: {mtu: 9000}")
 UNNAMED = TEXT.replace(", interface: eno1", "")
-MACS = {"router": "02:00:00:00:00:01", "control": "02:00:00:00:00:02", "printer": "02:00:00:00:00:03"}
 SWAPPED = {"eno1": "wrong", "eno2": "right"}
 TAKEN = f"the device {MACS['printer']} already has this machine's address 10.88.8.12"
 INSTALLS = Verdict([], [], {})
-
-
-class Room:
-    """A server and three other devices. The switch has the VLANs `right` and `wrong`."""
-
-    def __init__(self, stack: ExitStack) -> None:
-        self.switch = Namespace(stack)
-        self.switch.run("ip link add right up type bridge; ip link add wrong up type bridge")
-        self.server = Namespace(stack, self.switch)
-        self.devices = {name: Namespace(stack, self.switch) for name in MACS}
-        self.server.run("mount -t sysfs sysfs /sys")
-        self._cards: list[str] = []
-        self._ports: list[str] = []
-
-    def cable(self, cards: Mapping[str, str] = {"eno1": "right"}, **devices: list[int]) -> None:
-        """Connect the server's cards to VLANs, and give devices in the VLAN `right` the addresses 10.88.8.NUMBER."""
-        self.switch.run("".join(f"ip link delete {port};" for port in self._ports))
-        self._cards = [*cards]
-        self._ports = [*cards, *devices]
-        for card, vlan in cards.items():
-            self.connect(card, vlan, self.server, card)
-        for name, numbers in devices.items():
-            self.connect(name, "right", self.devices[name], "eth0")
-            self.devices[name].run(f"ip link set eth0 address {MACS[name]} mtu 9000")
-            self.devices[name].run("".join(f"ip address add 10.88.8.{number}/24 dev eth0;" for number in numbers))
-
-    def connect(self, port: str, vlan: str, device: Namespace, card: str) -> None:
-        self.switch.run(f"ip link add {port} up mtu 9000 master {vlan} type veth peer name {card} netns {device.pid}")
-        device.run(f"ip link set {card} up mtu 1500")
-
-    def install(self, folder: Path, text: str = TEXT, name: str = NAME) -> Verdict:
-        return self.server.call(ask_installer, settings_of(folder, text, name), self._cards)
-
-
-def ask_installer(settings: Settings, cards: list[str]) -> Verdict:
-    with mock.patch.object(network, "start"):  # tests/lab/network/bond_cases.py runs systemd-networkd
-        return server_room.ask_installer(settings, cards)
 
 
 @pytest.fixture(scope="module")
