@@ -153,7 +153,7 @@ def task_payload() -> Tasks:
 
 
 def task_node() -> Tasks:
-    """build one machine's tarball and seed ISO
+    """build one machine's tarball and ISO
 
     `node:NAME` builds the named machine, and `node` all machines.
     """

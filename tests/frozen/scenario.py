@@ -100,7 +100,7 @@ def _create_data(lab: Lab) -> None:
     plane = lab.machine("control-1")
     lab.wait(lambda: lab.kubectl("rollout", "status", "deployment/web"), BOOT, "the release is installed")
     lab.kubectl("create", "secret", "generic", "kept", "--from-literal=key=value")
-    plane.run(_STOP_COPIES)  # a restore of the namespace would choose a moment that has the writing pod
+    plane.run(_STOP_COPIES)  # a restore of the namespace would choose a restore point that has the writing pod
     lab.kubectl("create", "namespace", "shop")
     for name in _CLAIMS:
         _write_note(lab, name, "saved")

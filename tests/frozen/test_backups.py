@@ -110,7 +110,7 @@ def test_everything_at_the_target_comes_back(
                 check_volumes(sample, found)
             check_bundles_and_image(sample, plane)
         if sample.is_at_least("0.5.0"):
-            check_moments(plane)
+            check_points(plane)
             check_markers(plane, target / CLUSTER)
             check_earlier_indexes(plane, target / CLUSTER)
 
@@ -130,17 +130,17 @@ def check_volumes(sample: Sample, found: catalog.Catalog) -> None:
         repository.run("check", "--read-data")
 
 
-def check_moments(plane: System) -> None:
-    """Each moment has its objects, and one is from before the update."""
+def check_points(plane: System) -> None:
+    """Each restore point has its objects, and one is from before the update."""
     with backup_target.attached(plane) as target:
-        moments = Contents(target).index.moments
-        saved = {moment.run: objects.load(target, moment.objects) for moment in moments if moment.objects}
+        points = Contents(target).index.moments
+        saved = {point.run: objects.load(target, point.objects) for point in points if point.objects}
     assert not any(loaded.gaps or loaded.has_retired_key for loaded in saved.values())
-    [before] = [moment for moment in moments if moment.before]
+    [before] = [point for point in points if point.before]
     assert (before.namespace, before.is_whole, len(before.entries)) == ("default", True, 3)
-    latest = next(moment for moment in reversed(moments) if moment.namespace == "default")
-    for moment, message in ((before, "installed"), (latest, "updated")):
-        items = {title(item): item for item in saved[moment.run].items}
+    latest = next(point for point in reversed(points) if point.namespace == "default")
+    for point, message in ((before, "installed"), (latest, "updated")):
+        items = {title(item): item for item in saved[point.run].items}
         assert items["ConfigMap default/motd"]["data"] == {"message": message}
         assert base64.b64decode(items["Secret default/kept"]["data"]["key"]) == b"value"
 

@@ -116,7 +116,7 @@ def check_set_aside_data(sample: Sample, system: System) -> None:
     }
     entries = set_aside_expiry.entries(system)
     assert all(entry.size for entry in entries) and set(set_aside_list.of_machine(system).entries) == set(entries)
-    assert {entry.way_back for entry in entries if entry.copy} == {sample.generations[0].number}
+    assert {entry.rollback_generation for entry in entries if entry.copy} == {sample.generations[0].number}
 
 
 def check_copied_files(sample: Sample, system: System) -> None:
@@ -175,8 +175,12 @@ def check_generation_record(sample: Sample, system: System) -> None:
     record = generations.record(system)
     assert record.newest and record.newest.generation == updated
     assert record.target and record.target.build.generation == updated
-    if sample.version != "0.3.0":  # the move ends the way back
-        assert record.target.is_finished and record.target.way_back and record.target.way_back.generation == installed
+    if sample.version != "0.3.0":  # the move leaves no rollback generation
+        assert (
+            record.target.is_finished
+            and record.target.rollback_build
+            and record.target.rollback_build.generation == installed
+        )
     highest = generations.highest(system)
     assert highest and highest.generation == generations.running(system)
     assert target.state(system) == ("generation 2; this machine: at target", [])

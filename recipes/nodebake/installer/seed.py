@@ -19,7 +19,7 @@ from nodebake.protocol.errors import AgentError, InstallError
 from nodebake.protocol.exit_codes import ExitCode
 
 COPY_AGAIN = "copy the ISO from the build host again, and restart. To check a copy there: doit verify FILE"
-_SAME_BUILD = f"{COPY_AGAIN}. A thin seed needs the boot.iso of the same build"
+_SAME_BUILD = f"{COPY_AGAIN}. A thin ISO needs the boot.iso of the same build"
 
 
 class Seed(NamedTuple):
@@ -57,7 +57,7 @@ def find(disks: Sequence[Disk]) -> Disk:
     if not drives:
         raise AgentError(
             "cannot find this machine's ISO: no drive has the label cidata",
-            "attach this machine's ISO. With boot.iso or network boot, attach its seed as a further drive. "
+            "attach this machine's ISO. With boot.iso or network boot, attach it as a further drive. "
             "A USB stick needs an exact copy, from dd or Rufus' DD mode",
         )
     if len(drives) > 1:
@@ -89,5 +89,5 @@ def _refused_as(reason: str, remedy: str = COPY_AGAIN) -> Iterator[None]:
         yield
     except InstallError as error:
         if error.exit_code is ExitCode.UNKNOWN_FORMAT:
-            raise AgentError(error.problem, "use a seed and a boot.iso of the same build") from error
+            raise AgentError(error.problem, "use a machine's ISO and a boot.iso of the same build") from error
         raise AgentError(f"cannot use the ISO: {reason}\n  {error.problem}", remedy) from error

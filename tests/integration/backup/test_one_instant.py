@@ -94,7 +94,7 @@ def backup(site: Site) -> list[str]:
 
 
 def last_instant(site: Site) -> Instant:
-    return [moment for moment in site.index().moments if moment.namespace == "shop"][-1].instant
+    return [point for point in site.index().moments if point.namespace == "shop"][-1].instant
 
 
 def saved_numbers(site: Site) -> list[int]:

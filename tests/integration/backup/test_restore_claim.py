@@ -23,7 +23,7 @@ import pytest
 from nodebake.agent.backup import choice, claim_pods, copy_to_node, downtime, restore, save
 from nodebake.agent.backup.hold_owner import Hold, Owner
 from nodebake.agent.backup_store import bound_claims, catalog, proofs, repository, session
-from nodebake.agent.backup_store.index import Contents, Entry, Moment
+from nodebake.agent.backup_store.index import Contents, Entry, RestorePoint
 from nodebake.agent.backup_store.repository import Copy
 from nodebake.agent.backup_store.target_status import TargetStatus
 from nodebake.agent.cli import parser, restore_claim
@@ -125,8 +125,8 @@ class Site:
             destination.run("init")
             taken = volume_site.Volume(directory.name, NODE, destination).take(api=opened.api)
             entry = Entry(f"shop/{name}", uid, NODE, destination.name, time.time(), taken)
-            moment = Moment(opened.contents.next_run(), "shop", time.time(), entries=[entry])
-            opened.contents.change(lambda index: index.with_moment(moment))
+            point = RestorePoint(opened.contents.next_run(), "shop", time.time(), entries=[entry])
+            opened.contents.change(lambda index: index.with_point(point))
 
     def copies(self) -> catalog.Catalog:
         return catalog.read(Contents(self.target))
@@ -375,8 +375,8 @@ def test_the_restored_data_becomes_the_newest_copy(site: Site, capsys: pytest.Ca
     assert newest_text() == b"changed"
     run(older.name, "--yes", f"--copy={older.id}")
     assert newest_text() == b"saved"
-    [way_back] = re.findall("To get it back: kubectl nodebake restore (.*)", capsys.readouterr().out)
-    run(*way_back.split(), "--yes")
+    [undo_command] = re.findall("To get it back: kubectl nodebake restore (.*)", capsys.readouterr().out)
+    run(*undo_command.split(), "--yes")
     assert newest_text() == b"changed"
 
 

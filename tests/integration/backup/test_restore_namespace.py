@@ -29,7 +29,7 @@ from nodebake.agent.etcd import backup_target, backups, uploads
 from nodebake.agent.kube import masters
 from nodebake.agent.kube.client import MERGE, try_call
 from nodebake.agent.kube.resources import CONFIG_MAPS, VOLUMES
-from nodebake.agent.restore.application import main, moments, work
+from nodebake.agent.restore.application import main, restore_points, work
 from nodebake.builder.model.cluster import HelmChart, ManifestFile
 from nodebake.builder.model.resources import RBAC, resource
 from nodebake.protocol import paths
@@ -141,7 +141,7 @@ class Shop:
         eventually(lambda: self.read() == BLANK, "the database runs")
         self.write(SAVED)
         self.password = self.site.password(self.name)
-        self.moment = self.back_up()
+        self.point = self.back_up()
         self.write(NEWER)
         self.site.starts.clear()
 
@@ -156,7 +156,7 @@ class Shop:
         return [start for start in self.site.starts if start.namespace == self.name]
 
     def back_up(self) -> int:
-        """Do what a scheduled run does for this namespace, and return the moment's number."""
+        """Do what a scheduled run does for this namespace, and return the restore point's number."""
         with session.writing(self.site.system) as opened:
             jobs = [job for job in schedule.everything(opened) if job.namespace == self.name]
             assert not [outcome.describe() for outcome in save._run(opened, jobs) if outcome.problem]
@@ -263,7 +263,7 @@ def test_a_deleted_namespace_comes_back_and_is_managed_as_before(shop: Shop) -> 
     shop.api.call("DELETE", shop.path)
     shop.api.call("DELETE", f"{ROLES}/{shop.name}-reader")
     plan = shop.run("--dry-run")  # it waits for the end of the deletion
-    assert f"from: moment {shop.moment} of" in plan and "chart app 1.0.0, revision 1" in plan
+    assert f"from: restore point {shop.point} of" in plan and "chart app 1.0.0, revision 1" in plan
     assert "NEWER data" in plan and "--keep-data" in plan
     with pytest.raises(AgentError, match="not confirmed"):
         shop.run(answer="n")
@@ -284,19 +284,19 @@ def test_a_deleted_namespace_comes_back_and_is_managed_as_before(shop: Shop) -> 
     assert shop.site.password(shop.name) == shop.password
 
 
-def test_after_helm_uninstall_the_later_moments_are_passed_over(shop: Shop) -> None:
+def test_after_helm_uninstall_the_later_restore_points_are_passed_over(shop: Shop) -> None:
     shop.helm("uninstall", "app")
     eventually(lambda: not shop.found("persistentvolumeclaims", CLAIM), "the StatefulSet's claim is deleted")
     later = shop.back_up()
     output = shop.run("--keep-data")
-    assert re.search(rf"passed over: moment {later} .*: it lacks Helm release {shop.name}/app", output)
+    assert re.search(rf"passed over: restore point {later} .*: it lacks Helm release {shop.name}/app", output)
     shop.assert_back(NEWER)
     assert not shop.site.set_aside(shop.name)
     assert shop.site.stand.found(f"{ROLES}/{shop.name}-reader")
     assert shop.site.stand.found(f"/apis/{RBAC}/v1/namespaces/default/rolebindings/{shop.name}-viewer")
     with backup_target.attached(shop.site.system) as target:
-        [table] = [text for text in moments.listing(Contents(target).index) if f"{shop.name}\n" in text]
-    assert re.findall(r"(\d+) .* UTC +whole", table) == [str(number) for number in (shop.moment, later, later + 1)]
+        [table] = [text for text in restore_points.listing(Contents(target).index) if f"{shop.name}\n" in text]
+    assert re.findall(r"(\d+) .* UTC +whole", table) == [str(number) for number in (shop.point, later, later + 1)]
 
 
 def test_a_deleted_secret_returns_and_then_a_deleted_claim_needs_a_choice(shop: Shop) -> None:
@@ -330,7 +330,7 @@ def test_a_claim_whose_pod_delays_its_deletion_gets_its_data_back(shop: Shop) ->
 
     with pytest.MonkeyPatch.context() as patch, pytest.raises(AgentError, match="the target is gone"):
         patch.setattr(restore, "replace", Mock(side_effect=AgentError("the target is gone")))
-        shop.run(f"--copy {shop.moment}")
+        shop.run(f"--copy {shop.point}")
     assert not shop.read() and "is cancelled" in shop.run("--cancel")
     eventually(shop.starts, "the database starts")
     eventually(lambda: shop.found("pods", "db-0")["status"]["phase"] == "Running", "the database runs")
@@ -487,10 +487,10 @@ def test_a_refused_object_and_an_unready_workload_are_failures(empty: Shop) -> N
 def test_mistakes_get_a_remedy(empty: Shop) -> None:
     shop = empty
     shop.api.call("POST", "/api/v1/namespaces", {"metadata": {"name": shop.name}})
-    with pytest.raises(AgentError, match="has no moment of the namespace"):
+    with pytest.raises(AgentError, match="has no restore point of the namespace"):
         shop.run()
     shop.back_up()
-    with pytest.raises(AgentError, match=r"has no moment 999.*backup list"):
+    with pytest.raises(AgentError, match=r"has no restore point 999.*backup list"):
         shop.run("--copy 999")
     with pytest.raises(UsageError, match="has no secret/typo"):
         shop.run("--without secret/typo")
@@ -602,7 +602,7 @@ def test_a_replica_that_was_replaced_can_be_the_primary(database: Database, is_s
 def test_copies_return_with_their_status_but_not_beside_a_newer_replica(database: Database) -> None:
     shop = database.shop
     database_operator.add_claim(shop.api, database.cluster, "db-4")
-    with pytest.raises(AgentError, match=f"has the claim {shop.name}/db-4, which is newer than the moment"):
+    with pytest.raises(AgentError, match=f"has the claim {shop.name}/db-4, which is newer than the restore point"):
         shop.run()
     shop.api.call("DELETE", f"{shop.path}/persistentvolumeclaims/db-4")
     try_call(shop.api, "DELETE", f"{shop.path}/pods/db-4", tolerated=(404,))

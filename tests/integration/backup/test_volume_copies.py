@@ -23,7 +23,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.backup import choice, copy_from_node, save
-from nodebake.agent.backup.moment import Outcome
+from nodebake.agent.backup.restore_point import Outcome
 from nodebake.agent.backup_store import bound_claims, catalog, lease, objects, repository, session
 from nodebake.agent.backup_store.target_status import TargetStatus
 from nodebake.agent.cli import copies as commands
@@ -129,7 +129,7 @@ def site(request: pytest.FixtureRequest) -> Site:
     return request.getfixturevalue(f"{request.param}_site")
 
 
-def test_a_run_saves_a_namespace_as_one_moment_that_plain_programs_can_read(disk_site: Site) -> None:
+def test_a_run_saves_a_namespace_as_one_restore_point_that_plain_programs_can_read(disk_site: Site) -> None:
     site = disk_site
     site.claim("shop/database", "tar -C {} -c .", is_local=False)
     directory = site.claim("shop/files")
@@ -151,10 +151,10 @@ def test_a_run_saves_a_namespace_as_one_moment_that_plain_programs_can_read(disk
     assert f'copy_timestamp_seconds{{claim="shop/files"}} {int(files.time.timestamp())}' in text
     assert "nodebake_unprotected_claims 1" in text
 
-    [moment] = [moment for moment in site.index().moments if moment.namespace == "shop"]
-    assert moment.is_whole and [entry.claim for entry in moment.entries] == ["shop/database", "shop/files"]
+    [point] = [point for point in site.index().moments if point.namespace == "shop"]
+    assert point.is_whole and [entry.claim for entry in point.entries] == ["shop/database", "shop/files"]
     with backup_target.attached(site.system) as target:
-        saved = objects.load(target, moment.objects).items
+        saved = objects.load(target, point.objects).items
     assert ("PersistentVolumeClaim", "files") in [(item["kind"], item["metadata"]["name"]) for item in saved]
 
     page = runbook.section("read-the-copies-without-nodebake")
@@ -357,7 +357,7 @@ def test_expired_copies_and_objects_leave_a_bucket(bucket_site: Site) -> None:
     assert site.scheduled_run() == {"shop/files": ""}
     assert [copy.id for copy in site.copies()] == [copy.id for copy in (*copies[2:], copies[-1])]
     assert sum(site.sizes("claims-*/*/data/**").values()) < 15 << 20
-    assert {f"objects/{moment.objects}" for moment in site.index().moments} == site.sizes("objects/*").keys()
+    assert {f"objects/{point.objects}" for point in site.index().moments} == site.sizes("objects/*").keys()
 
 
 @long
@@ -392,7 +392,7 @@ def test_an_unchanged_namespace_needs_one_run_of_rclone_and_damaged_objects_are_
     for namespace in ("blog", "shop"):
         site.claim(f"{namespace}/files")
     back_up()
-    files = {moment.namespace: f"objects/{moment.objects}" for moment in site.index().moments}
+    files = {point.namespace: f"objects/{point.objects}" for point in site.index().moments}
     # The objects of kube-system change with each run, because they include the status of the target.
     assert sum("/rclone " in line for line in site.commands_of(back_up)) <= 7 + len(files) * 9 / 8
     assert len(site.sizes("index/*")) <= 10

@@ -201,5 +201,5 @@ def check_missing_software(inside: Host) -> None:
     ):
         edit(inside.file, change)
         output = inside.doit(task, fails=True)
-        assert re.search(f"{name}.*this site downloads nothing", output) and "run doit export" in output
+        assert re.search(f"{name}.*this site directory downloads nothing", output) and "run doit export" in output
         inside.file.write_text(cluster_file)

@@ -320,7 +320,7 @@ def test_images_of_an_earlier_payload_are_unpinned(machine: FakeMachine, parts: 
     assert not machine.file(coredns.reference).exists() and machine.file("nodebake.local/pause:1").exists()
     assert machine.run() == (0, "")
     machine.imported()
-    parts.images.append(coredns)  # the way back
+    parts.images.append(coredns)  # a rollback
     machine.bring(parts)
     assert machine.run()[0] == 0
     assert machine.imported() == ["coredns"]

@@ -165,9 +165,9 @@ def test_the_running_service_has_the_images_of_all_kept_generations(plane: Layou
 
 
 def test_a_baked_image_is_neither_replaced_nor_removed(plane: Layout, tmp_path: Path) -> None:
-    with pytest.raises(ContentError, match="is baked into the cluster"):
+    with pytest.raises(ContentError, match="comes from the build"):
         added.add(client(plane), tar_of(tmp_path / "app.tar", oci("ghcr.io/team/app:1")))
-    with pytest.raises(ContentError, match="is baked into the cluster"):
+    with pytest.raises(ContentError, match="comes from the build"):
         added.remove(client(plane), "ghcr.io/team/app:1")
 
 

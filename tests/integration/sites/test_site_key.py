@@ -433,7 +433,7 @@ def test_no_key_is_generated_on_a_temporary_file_system(site: Site, monkeypatch:
 
 def test_no_key_is_generated_inside_the_site(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(site.root))
-    assert "inside the site's directory" in str(site.error())
+    assert "inside the site directory" in str(site.error())
 
 
 def test_a_key_that_cannot_be_written_creates_no_cluster(site: Site, tmp_path: Path) -> None:

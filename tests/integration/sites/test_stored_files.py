@@ -371,7 +371,7 @@ def test_doit_builds_the_next_update_in_a_clone(tmp_path: Path) -> None:
     site.write("secrets/cifs", "password=hunter-cifs\n")
     site.write(LOGIN, secret("long-enough-login"))
     site.shell("git init --quiet")
-    assert "A clone and that key can then build the next update" in first.doit()
+    assert "A Git clone and that key can then build the next update" in first.doit()
     assert "Nothing to build" in first.doit()
     site.shell(COMMIT)
 

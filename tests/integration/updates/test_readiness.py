@@ -254,7 +254,7 @@ def test_an_update_finishes_only_when_its_workloads_are_ready(site: Site) -> Non
     site.confirm(THIRD)
     site.run_until(f"are ready: {CRASHING}$")
 
-    assert site.target.way_back == FIRST
+    assert site.target.rollback_build == FIRST
     site.confirm(FIRST)
     site.run_until(f"are ready: {CRASHING}$")
     site.set_image("deployments/shop", "good:1")

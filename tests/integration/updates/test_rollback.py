@@ -102,8 +102,8 @@ class Site:
         return self._run(target, plan, fails_with)
 
     def plan_rollback(self) -> tuple[ClusterTarget, RemovalPlan]:
-        assert self.target.way_back
-        target = replace(self.target.moved_to(self.target.way_back, 0), sequence=next(charts.SEQUENCES))
+        assert self.target.rollback_build
+        target = replace(self.target.moved_to(self.target.rollback_build, 0), sequence=next(charts.SEQUENCES))
         return target, removal_plan.create(self.system, target, None, None)
 
     def roll_back(self, fails_with: str = "") -> str:

@@ -48,8 +48,8 @@ def restore_and_return(operator: Operator) -> None:
     assert "stops and starts again: Deployment default/files" in output, output
     assert in_pod(operator, "busybox cat /data/disk/file") == "saved\n"
 
-    [way_back] = re.findall("To get it back: (.*)", output)
-    operator.run(f"{way_back} --yes")
+    [undo_command] = re.findall("To get it back: (.*)", output)
+    operator.run(f"{undo_command} --yes")
     assert in_pod(operator, "busybox cat /data/disk/file") == "changed\n"
 
 
@@ -60,7 +60,7 @@ def try_the_copy(operator: Operator) -> None:
     assert operator.lab.kubectl("logs", "reader").stdout == "saved\n"
     operator.lab.kubectl("delete", "pod/reader", "pvc/trial")
     operator.run("kubectl nodebake restore default/disk --output copy.tar")
-    assert operator.run("tar -xOf copy.tar file") == "changed\n", "the way back has copied the claim again"
+    assert operator.run("tar -xOf copy.tar file") == "changed\n", "the second restore has copied the claim again"
 
 
 def inherit_the_volumes(operator: Operator) -> None:

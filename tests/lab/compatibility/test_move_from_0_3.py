@@ -100,7 +100,7 @@ def test_a_cluster_moves_from_0_3_and_keeps_its_data(bake: Baker, tmp_path: Path
                 move_the_first_control_plane,
                 move_the_other_machines,
                 finish_the_move,
-                refuse_the_way_back,
+                refuse_the_rollback,
                 back_up_the_claims,
                 update_and_roll_back,
                 refuse_an_old_iso,
@@ -139,7 +139,7 @@ def set_message(bake: Baker, message: str) -> None:
 
 
 def install_with_0_3(site: Site) -> None:
-    """Install the cluster, and update it once, so that it has a rollout, a stored bundle and a way back."""
+    """Install the cluster, and update it once, so that it has a rollout, a stored bundle and a rollback generation."""
     lab = site.lab
     install(lab)
     image = lab.folder / "backup-disk.img"
@@ -233,7 +233,7 @@ def finish_the_move(site: Site) -> None:
     use_the_empty_disk(lab)
 
 
-def refuse_the_way_back(site: Site) -> None:
+def refuse_the_rollback(site: Site) -> None:
     lab = site.lab
     worker = lab.machine(WORKER)
     output = on_workstation(lab, "kubectl nodebake update rollback --yes", exit_code=1)

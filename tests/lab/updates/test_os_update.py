@@ -302,7 +302,7 @@ def test_an_update_to_the_backports_kernel_and_back(site: Site, subtests: pytest
     site.expect(f"starting slot {new}")
     site.assert_ends("finished", new)
     apply(site.lab, *workload.web_deployment())
-    with subtests.test("backports"):  # the way back is tested in any case
+    with subtests.test("backports"):  # the rollback is tested in any case
         check_kernel_and_pod(is_backport=True)
     with subtests.test("plug-in"):  # its pod runs the machine's own programs, which containers prove only in part
         updates.on_workstation(site.lab, f"kubectl nodebake health --node {WORKER}")

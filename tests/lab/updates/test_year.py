@@ -197,7 +197,7 @@ def undo_it_with_its_data(site: Site) -> None:
 
 
 def delete_the_namespace(site: Site) -> None:
-    """The timer's next run finds the application gone, and must not hide the last good moment."""
+    """The timer's next run finds the application gone, and must not hide the last good restore point."""
     back_up(site)
     delete_namespace(site)
     run_the_timer(site)

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.backup import moment
+from nodebake.agent.backup import restore_point
 from nodebake.agent.backup.before_update import Found, Outcome, Trace
 from nodebake.agent.backup.set_aside_data import Kept
 from nodebake.agent.backup_store.bound_claims import Claim
@@ -83,7 +83,7 @@ class ClaimData:
         self,
         _: object,
         names: Collection[str],
-        way_back: int | None,
+        rollback_generation: int | None,
         before: int,
         *,
         attempted: Collection[str],
@@ -101,16 +101,16 @@ class ClaimData:
             trace = Trace(clone.entry.name if clone else "")
             yield Outcome(name, _TIME.timestamp(), trace, clone, problem, self._copy(name, number))
 
-    def _copy(self, name: str, number: int) -> moment.Outcome | None:
+    def _copy(self, name: str, number: int) -> restore_point.Outcome | None:
         if not self._site.cluster.system.exists(paths.BACKUP_TARGET):
             return None
         if self.target_problem:
-            return moment.Outcome(name, None, self.target_problem, "0 of yesterday")
+            return restore_point.Outcome(name, None, self.target_problem, "0 of yesterday")
         copy = Copy(
             f"copy{number}", name, _TIME, 10**6, Kind.APPLICATION, "", False, None, "1", "worker-1", _REPOSITORY
         )
         self.copies.append(copy)
-        return moment.Outcome(name, copy)
+        return restore_point.Outcome(name, copy)
 
     def _find(self, _: object, traces: Mapping[str, Trace]) -> dict[str, Found]:
         found = {name: Found(has_changed=name not in self.unchanged) for name in traces}

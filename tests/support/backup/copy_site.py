@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from nodebake.agent.backup import save
-from nodebake.agent.backup.moment import Outcome
+from nodebake.agent.backup.restore_point import Outcome
 from nodebake.agent.backup_store import catalog, repository, session, target_status
 from nodebake.agent.backup_store.index import Contents, Index
 from nodebake.agent.backup_store.repository import Copy
@@ -189,17 +189,17 @@ class Site:
         seconds = hours * 3600
 
         def older(index: Index) -> Index:
-            moments = [
+            points = [
                 replace(
-                    moment,
-                    time=moment.time - seconds,
-                    entries=[replace(entry, time=entry.time - seconds) for entry in moment.entries],
+                    point,
+                    time=point.time - seconds,
+                    entries=[replace(entry, time=entry.time - seconds) for entry in point.entries],
                 )
-                for moment in index.moments
+                for point in index.moments
             ]
             checked = {name: time - seconds for name, time in index.checked.items()}
             pruned = {name: time - seconds for name, time in index.pruned.items()}
-            return replace(index, begun=index.begun - seconds, moments=moments, checked=checked, pruned=pruned)
+            return replace(index, begun=index.begun - seconds, moments=points, checked=checked, pruned=pruned)
 
         with session.writing(self.system) as opened:
             opened.contents.change(older)

@@ -9,7 +9,7 @@ from unittest.mock import MagicMock, Mock
 
 from nodebake.agent.backup_store import target_status
 from nodebake.agent.backup_store.catalog import Catalog
-from nodebake.agent.backup_store.index import Index, Moment
+from nodebake.agent.backup_store.index import Index, RestorePoint
 from nodebake.agent.backup_store.objects import Objects
 from nodebake.agent.backup_store.repository import Copy, Repository
 from nodebake.agent.cli import restore_claim
@@ -178,8 +178,8 @@ class Site:
 
     def _replace_services(self):
         saved = Objects([item for item in self.api.objects.values() if "kind" in item])
-        moment = Moment(1, "shop", NOON.timestamp(), objects="saved", is_whole=True)
-        self._contents = contents = Mock(index=Index("attached", 0, 1, [moment]), problems=[], unknown_keys=[])
+        point = RestorePoint(1, "shop", NOON.timestamp(), objects="saved", is_whole=True)
+        self._contents = contents = Mock(index=Index("attached", 0, 1, [point]), problems=[], unknown_keys=[])
         changes = MagicMock(obstacles=[], changed={}, removed=[], doubtful=[], items=[], created=[])
         replacements = {
             "nodebake.agent.cli.restore_claim.System": lambda: self.system,

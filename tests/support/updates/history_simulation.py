@@ -253,8 +253,8 @@ class Site:
                     self._stored &= {self._payload}
 
     def roll_back(self) -> None:
-        if self._target.way_back:
-            self._confirm(self._target.way_back)
+        if self._target.rollback_build:
+            self._confirm(self._target.rollback_build)
             self.outcomes["rollback with removals"] += bool(self._confirmed)
 
     def abort(self) -> None:

@@ -137,7 +137,7 @@ class Site:
             "update.command.machine_list.read": lambda system: MANIFEST,
             "update.command.commit.backups": self.backups,
             "update.command.commit.readiness": self.readiness,
-            "update.command.way_back.readiness": self.readiness,
+            "update.command.rollback_plan.readiness": self.readiness,
             "update.command.node_files.find": lambda system, content, build: self._files(build.number),
             "update.command.node_files.save": self.save_build,
             "update.command.node_plan.describe": self.describe_nodes,

@@ -45,7 +45,7 @@ def test_only_versions_with_policy_files_are_emulated(old: str, new: str, emulat
     assert versions.version_to_emulate(old, new) == emulated
 
 
-def test_there_is_a_way_back_while_the_old_version_is_emulated() -> None:
+def test_there_is_a_rollback_generation_while_the_old_version_is_emulated() -> None:
     newer = OLD | {"kubernetes": "v1.37.1"}
     assert not versions.is_irreversible("control-plane", OLD, newer, is_emulating=True)
     assert versions.is_irreversible("control-plane", OLD, newer, is_emulating=False)

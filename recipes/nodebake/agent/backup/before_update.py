@@ -27,7 +27,7 @@ from ..kube.client import Api, ApiError, get_object
 from ..volumes.calls import CloneResult, FindClones, FoundClone, Question
 from ..volumes.directory import LocalVolume
 from ..volumes.set_aside import Entry
-from . import copy_from_node, instant, moment, node_client, save
+from . import copy_from_node, instant, node_client, restore_point, save
 from .call_channel import Vote
 from .copy_from_node import CloneOrder
 from .set_aside_data import Kept
@@ -66,7 +66,7 @@ class Outcome:
     trace: Trace
     clone: Kept | None
     no_clone: str
-    saved: moment.Outcome | None
+    saved: restore_point.Outcome | None
 
     @property
     def copy(self) -> Copy | None:
@@ -97,7 +97,7 @@ class Found:
 def take(
     system: System,
     names: Collection[str],
-    way_back: int | None,
+    rollback_generation: int | None,
     before: int,
     *,
     attempted: Collection[str] = (),
@@ -108,7 +108,7 @@ def take(
     Args:
         system: This control plane.
         names: NAMESPACE/CLAIM of claims that are covered according to bound_claims.read(api, True).
-        way_back: The number of the generation to which a rollback would return, or None if no rollback is possible.
+        rollback_generation: The generation to which a rollback would return, or None if no rollback is possible.
         before: The number of the generation that the update installs.
         attempted: The claims that an earlier attempt may have migrated. They keep their clones, and get no new ones.
         mixed: Gets namespace -> why its claims were not saved at one instant.
@@ -119,8 +119,8 @@ def take(
     mixed = {} if mixed is None else mixed
     with masters.connect(system, lease.USER) as api:
         chosen = {claim.name: claim for claim in bound_claims.read(api, True) if claim.name in names}
-        obstacles = {name: _obstacle(chosen.get(name), way_back, attempted) for name in names}
-        clone_order = CloneOrder(way_back or 0, {name for name in names if not obstacles[name]})
+        obstacles = {name: _obstacle(chosen.get(name), rollback_generation, attempted) for name in names}
+        clone_order = CloneOrder(rollback_generation or 0, {name for name in names if not obstacles[name]})
         saved = {}
         for result in _copy(system, names, before, clone_order, mixed):
             saved[result.name] = result
@@ -162,9 +162,9 @@ def find(api: Api, traces: Mapping[str, Trace]) -> dict[str, Found]:
     return states
 
 
-def _obstacle(claim: Claim | None, way_back: int | None, attempted: Collection[str]) -> str:
+def _obstacle(claim: Claim | None, rollback_generation: int | None, attempted: Collection[str]) -> str:
     """Return why a claim's node is not asked for a clone, or ""."""
-    if way_back is None:
+    if rollback_generation is None:
         return "this update cannot be rolled back"
     if claim is None:
         return "the claim no longer has a volume"
@@ -177,13 +177,13 @@ def _obstacle(claim: Claim | None, way_back: int | None, attempted: Collection[s
 
 def _copy(
     system: System, names: Collection[str], before: int, clone_order: CloneOrder, mixed: dict[str, str]
-) -> Iterator[moment.Outcome]:
+) -> Iterator[restore_point.Outcome]:
     """Copy the claims to the backup target, if there is one."""
     if system.exists(paths.BACKUP_TARGET):
         for outcome in save.save(system, names, before=before, clone_order=clone_order):
-            if isinstance(outcome, moment.Outcome):
+            if isinstance(outcome, restore_point.Outcome):
                 yield outcome
-            elif isinstance(outcome, moment.InstantOutcome):
+            elif isinstance(outcome, restore_point.InstantOutcome):
                 mixed[outcome.name] = outcome.problem
             elif outcome.problem:
                 log.warning("%s", printable(outcome.describe(), 2000))
@@ -195,7 +195,7 @@ def _clone(
     """Give each claim a result, at one instant if that is possible. Yield the claim, and the time of its clone."""
 
     def clone(api: Api, group: Sequence[Claim], vote: Vote | None = None) -> None:
-        pause_s = moment.setting(claims.pause_s, get_object(api, f"/api/v1/namespaces/{group[0].namespace}"))
+        pause_s = restore_point.setting(claims.pause_s, get_object(api, f"/api/v1/namespaces/{group[0].namespace}"))
         copy_from_node.clone(api, [bound_claims.refreshed(api, claim) for claim in group], pause_s, clone_order, vote)
         _note_failure(group, "the node has not cloned the claim", clone_order)
 
@@ -220,7 +220,7 @@ def _note_failure(group: Sequence[Claim], problem: str, clone_order: CloneOrder)
         clone_order.results.setdefault(claim.name, CloneResult(problem=problem))
 
 
-def _outcome(claim: Claim, result: CloneResult, saved: moment.Outcome | None, at: float) -> Outcome:
+def _outcome(claim: Claim, result: CloneResult, saved: restore_point.Outcome | None, at: float) -> Outcome:
     """Check the node's word."""
     volume = LocalVolume.of(claim.volume)
     fingerprint = result.fingerprint if re.fullmatch("[0-9a-f]{32}", result.fingerprint) else ""
@@ -234,7 +234,7 @@ def _outcome(claim: Claim, result: CloneResult, saved: moment.Outcome | None, at
 
 
 def _outcome_without_clone(
-    name: str, problem: str, fingerprint: str, saved: moment.Outcome | None, at: float
+    name: str, problem: str, fingerprint: str, saved: restore_point.Outcome | None, at: float
 ) -> Outcome:
     if saved and saved.copy:
         fingerprint = fingerprint or saved.copy.fingerprint
@@ -258,4 +258,4 @@ def _found(question: Question, answer: FoundClone) -> Found:
 
 
 def _is_clone(entry: Entry) -> bool:
-    return entry.is_valid and entry.way_back is not None and 0 <= (entry.size or 0) < 1 << 63
+    return entry.is_valid and entry.rollback_generation is not None and 0 <= (entry.size or 0) < 1 << 63

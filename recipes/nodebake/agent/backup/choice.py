@@ -72,11 +72,11 @@ class SavedClaim:
 
     Attributes:
         name: NAMESPACE/CLAIM.
-        copy: Its copy in the chosen moment, or None.
+        copy: Its copy in the chosen restore point, or None.
         newest: The newest consistent copy of its series, or None.
         is_local: Its volume was local.
         is_opted_out: Its annotation leaves it out of the backup.
-        wants_newest: It gets its newest data, and not that of the moment.
+        wants_newest: It gets its newest data, and not that of the restore point.
     """
 
     name: str
@@ -93,7 +93,7 @@ class Remains:
 
     Attributes:
         state: The local volume of the present claim, or None.
-        is_in_place: The present claim, or the retained volume, has the newest data of the moment's series.
+        is_in_place: The present claim, or the retained volume, has the newest data of the restore point's series.
         deleted: The newest set-aside data of that series, or None.
         candidates: The set-aside data of all deleted claims with this name.
         remarks: Lines about nodes that cannot be asked.
@@ -193,7 +193,7 @@ def for_namespace(claim: SavedClaim, remains: Remains) -> Copy | None:
     if not claim.wants_newest:
         if claim.copy and claim.is_local:
             return claim.copy
-        problem = f"the moment has no copy of {claim.name}"
+        problem = f"the restore point has no copy of {claim.name}"
         remedies = ["To use the newest data of all claims, add: --keep-data", without] if has_remains else [without]
         if claim.copy:
             problem = f"Nodebake cannot write to the volume of {claim.name}, which is not local"
@@ -248,13 +248,13 @@ def require_one_instant(namespace: str, instant: Instant, remedy: str) -> None:
             raise Refusal(problem, f"{remedy}. Or answer y. --yes is not enough")
 
 
-def require_newest_moment(contents: Contents, status: TargetStatus, time: float, option: str) -> None:
-    """Refuse a moment that the operator has not named if there may be a newer one. `option` says how to name it."""
+def require_newest_point(contents: Contents, status: TargetStatus, time: float, option: str) -> None:
+    """Refuse a default restore point if there may be a newer one. `option` says how the operator can name it."""
     if contents.problems or contents.unknown_keys:
-        problem = "the newest moment may be among those that cannot be read"
+        problem = "the newest restore point may be among those that cannot be read"
         raise Refusal(problem, f"`kubectl nodebake backup list` shows the cause. Or, {option}")
     if disk := _other_disk(status, contents.index.id, time):
-        raise Refusal(f"the newest moment may be on {disk}", f"Attach that disk. Or, {option}")
+        raise Refusal(f"the newest restore point may be on {disk}", f"Attach that disk. Or, {option}")
 
 
 def for_site(api: Api, found: Catalog, claim: Claim, state: VolumeState, *, is_trusted: bool) -> Copy:

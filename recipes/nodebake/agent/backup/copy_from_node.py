@@ -56,12 +56,12 @@ class CloneOrder:
     """The clones that stay on the nodes for a rollback.
 
     Attributes:
-        way_back: The number of the generation to which the rollback would return.
+        rollback_generation: The number of the generation to which the rollback would return.
         names: NAMESPACE/CLAIM of the claims that get a clone.
         results: NAMESPACE/CLAIM -> the node's word, for each claim whose node has tried to keep a clone.
     """
 
-    way_back: int = 0
+    rollback_generation: int = 0
     names: Collection[str] = ()
     results: dict[str, CloneResult] = field(default_factory=dict)
 
@@ -113,7 +113,7 @@ def take(
                 opened = restic_gateway.opened(order.repository, node_name, allowance.admit)
                 gates[order.claim.name], access = cleanup.enter_context(opened)
                 tasks.append(_task(order, access, keeps_clone=order.claim.name in clone_order.names))
-            request = CopyVolumes(tasks, pause_s, clone_order.way_back)
+            request = CopyVolumes(tasks, pause_s, clone_order.rollback_generation)
             answers = _call(api, node_name, request, clone_order, vote, check, stop)
     except (AgentError, OSError) as error:
         faults = {name: gate.fault for name, gate in gates.items() if gate.fault}
@@ -134,7 +134,7 @@ def clone(api: Api, group: Sequence[Claim], pause_s: float, clone_order: CloneOr
         if volume := LocalVolume.of(claim.volume):
             node_name = volume.node
             tasks.append(Task(claim.name, None, [], volume, source, "", False, None, keeps_clone=True))
-    _call(api, node_name, CopyVolumes(tasks, pause_s, clone_order.way_back), clone_order, vote)
+    _call(api, node_name, CopyVolumes(tasks, pause_s, clone_order.rollback_generation), clone_order, vote)
 
 
 def _call(

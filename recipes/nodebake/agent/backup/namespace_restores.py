@@ -23,8 +23,8 @@ class Progress:
     """The confirmed choices of one restore, and how far it has come.
 
     Attributes:
-        target: Index.id of the backup target that has the moment.
-        run: Moment.run.
+        target: Index.id of the backup target that has the restore point.
+        run: RestorePoint.run.
         keeps_data: The operator has given --keep-data.
         without: The values of --without.
         taken: NAMESPACE/CLAIM -> the name of the deleted claim's data that is moving into that claim.

@@ -23,8 +23,8 @@ from ..kube import masters
 from ..kube.client import Api
 from . import node_client, schedule
 from .copy_from_node import CloneOrder
-from .moment import AnyOutcome, InstantOutcome, ObjectsOutcome, Outcome, Saver
 from .object_collector import Survey
+from .restore_point import AnyOutcome, InstantOutcome, ObjectsOutcome, Outcome, Saver
 from .schedule import Job
 
 log = logging.getLogger(__name__)
@@ -212,8 +212,8 @@ def _run(opened: Session, jobs: Sequence[Job], due: Callable[[], list[Job]] = li
 
 
 def _with_shared_answers(opened: Session, jobs: Sequence[Job]) -> list[Job]:
-    """Ask once what each job would ask. Most namespaces still have the objects of their last moment."""
-    last_files = {moment.namespace: moment.objects for moment in opened.contents.index.moments}
+    """Ask once what each job would ask. Most namespaces still have the objects of their last restore point."""
+    last_files = {point.namespace: point.objects for point in opened.contents.index.moments}
     names = {last_files.get(job.namespace, "") for job in jobs if job.saves_objects} - {""}
     verified = objects.intact(opened.contents.target, names)
     survey = Survey()
@@ -239,7 +239,7 @@ def _work(opened: Session, job: Job, report: Callable[[AnyOutcome], None]) -> No
             if len(job.chosen) == len(job.covered) and not opened.should_end.is_set():
                 _note_problem(api, "mixed", job.namespace, instant_problem)
             with _NOTING:  # another namespace may keep the session open for hours
-                target_status.update(api, moments=session.last_moments(opened.contents))
+                target_status.update(api, moments=session.last_points(opened.contents))
         is_due = job.is_thorough or (job.has_maintenance and maintenance.is_due(opened.contents, job.namespace))
         if is_due and not opened.should_end.is_set():
             unfinished = {claim.uid: bound_claims.present_result(api, claim).unfinished_since for claim in job.covered}

@@ -32,7 +32,7 @@ class Job:
     Attributes:
         namespace: Its name.
         manifest: The Namespace, or {} if only the target still knows it.
-        interval_s: The seconds between its moments.
+        interval_s: The seconds between its restore points.
         mistake: What is wrong with its own interval, or "".
         covered: All its claims that the backup covers.
         chosen: The claims to copy.
@@ -68,7 +68,7 @@ def everything(session: Session) -> list[Job]:
             covered[claim.namespace].append(claim)
     with_objects = {namespace["metadata"]["name"] for namespace in object_collector.namespaces(session.api)}
     default = backup_target.interval(session.system)
-    jobs = {moment.namespace: Job(moment.namespace) for moment in session.contents.index.moments}
+    jobs = {point.namespace: Job(point.namespace) for point in session.contents.index.moments}
     for manifest in session.api.items("/api/v1/namespaces"):
         name = manifest["metadata"]["name"]
         job = Job(name, manifest, default.total_seconds(), "", covered[name], covered[name], name in with_objects)
@@ -98,8 +98,8 @@ def due(session: Session) -> list[Job]:
     jobs = []
     for job in sorted(everything(session), key=_last_attempt):
         if job.namespace in restores and not restores[job.namespace].has_data:
-            continue  # half of an application must not become its newest moment
-        if _needs_moment(session.contents, job, plan):
+            continue  # half of an application must not become its newest restore point
+        if _needs_point(session.contents, job, plan):
             jobs.append(replace(job, has_maintenance=True))
         elif maintenance.is_due(session.contents, job.namespace):
             jobs.append(maintenance_only(job))
@@ -117,12 +117,12 @@ def needs_healing(contents: Contents, last: Copy) -> bool:
     return last.doubt in (catalog.DAMAGED, catalog.UNLISTED) or (found_at or 0) > last.time.timestamp()
 
 
-def _needs_moment(contents: Contents, job: Job, plan: int) -> bool:
+def _needs_point(contents: Contents, job: Job, plan: int) -> bool:
     """An update outdates all copies: it may have migrated the data, or retired the key of their repository."""
-    moments = {moment.run: moment for moment in contents.index.moments if moment.namespace == job.namespace}
+    points = {point.run: point for point in contents.index.moments if point.namespace == job.namespace}
     retry_s = min(_RETRY_S, job.interval_s)
     if job.saves_objects:
-        last = moments[max(moments)] if moments else None
+        last = points[max(points)] if points else None
         if last is None or last.plan < plan or _has_passed(last.time, job.interval_s if last.objects else retry_s):
             return True
     last_copies = {copy.uid: copy for copy in catalog.listed_copies(contents, job.namespace)}
@@ -133,8 +133,8 @@ def _needs_moment(contents: Contents, job: Job, plan: int) -> bool:
         elif copy is None or copy.repository.is_retired or not claim.result.attempted:
             is_due = True
         else:
-            moment = moments[copy.run]
-            is_due = moment.plan < plan or needs_healing(contents, copy) or _has_passed(moment.time, job.interval_s)
+            point = points[copy.run]
+            is_due = point.plan < plan or needs_healing(contents, copy) or _has_passed(point.time, job.interval_s)
         if is_due:
             return True
     return False

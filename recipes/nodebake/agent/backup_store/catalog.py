@@ -15,7 +15,7 @@ from nodebake.protocol.types import Json
 from ..etcd import backup_target
 from ..host.log import printable
 from ..host.system import System
-from .index import Contents, Entry, Index, Instant, Moment
+from .index import Contents, Entry, Index, Instant, RestorePoint
 from .repository import VOLUME, Copy, Repository, RepositoryError, Taken, digest_in, last_good, tags_of
 
 DAMAGED = "damage at the backup target has destroyed parts of this copy"
@@ -33,7 +33,7 @@ class Catalog:
         problems: One line for each part that cannot be read.
         doubtful: The repositories whose contents may be older than something that cannot be read.
         target: Index.id.
-        instants: Moment.run -> Moment.instant.
+        instants: RestorePoint.run -> RestorePoint.instant.
     """
 
     repositories: list[Repository] = field(default_factory=list)
@@ -61,8 +61,8 @@ def read(contents: Contents) -> Catalog:
     catalog = Catalog(target=contents.index.id, instants=instants(contents.index))
     copies = listed_copies(contents)
     unread_ids: set[str] = set()
-    moments, errors = recovered(contents)
-    copies += [copy_of(contents, moment, *moment.entries) for moment in moments]
+    points, errors = recovered(contents)
+    copies += [copy_of(contents, point, *point.entries) for point in points]
     catalog.problems += [error.problem for error in errors.values()]
     for key in contents.keys:
         repository = key.of_cluster(contents.target)
@@ -93,8 +93,8 @@ def read(contents: Contents) -> Catalog:
 
 
 def instants(index: Index) -> dict[int, Instant]:
-    """Return Moment.run -> Moment.instant."""
-    return {moment.run: moment.instant for moment in index.moments}
+    """Return RestorePoint.run -> RestorePoint.instant."""
+    return {point.run: point.instant for point in index.moments}
 
 
 def listed_copies(contents: Contents, scope: str | None = None) -> list[Copy]:
@@ -104,11 +104,11 @@ def listed_copies(contents: Contents, scope: str | None = None) -> list[Copy]:
     """
     entries = [pair for pair in contents.index.entries() if scope in (None, pair[0].namespace, pair[1].claim)]
     snapshots = {name: contents.snapshots(name) for name in {entry.repository for _, entry in entries}}
-    present = [(moment, entry) for moment, entry in entries if entry.taken.snapshot in snapshots[entry.repository]]
-    return [copy_of(contents, moment, entry) for moment, entry in present]
+    present = [(point, entry) for point, entry in entries if entry.taken.snapshot in snapshots[entry.repository]]
+    return [copy_of(contents, point, entry) for point, entry in present]
 
 
-def copy_of(contents: Contents, moment: Moment, entry: Entry) -> Copy:
+def copy_of(contents: Contents, point: RestorePoint, entry: Entry) -> Copy:
     """Return the copy that an entry of the index describes."""
     return Copy(
         snapshot=entry.taken.snapshot,
@@ -118,11 +118,11 @@ def copy_of(contents: Contents, moment: Moment, entry: Entry) -> Copy:
         kind=entry.taken.kind,
         directory=entry.taken.directory,
         is_empty=entry.taken.is_empty,
-        before=moment.before,
+        before=point.before,
         uid=entry.uid,
         node=entry.node,
         repository=repository_named(contents, entry.repository),
-        run=moment.run,
+        run=point.run,
         doubt=entry.taken.doubt,
         fingerprint=entry.taken.fingerprint,
         continues=entry.continues,
@@ -141,8 +141,8 @@ def current_repository(contents: Contents, uid: str) -> Repository:
     return repository_named(contents, contents.keys[-1].of_claim(contents.target, uid).name)
 
 
-def recovered(contents: Contents) -> tuple[list[Moment], dict[str, RepositoryError]]:
-    """Return a moment for each snapshot of the repositories that the index has lost, and name -> error for failures."""
+def recovered(contents: Contents) -> tuple[list[RestorePoint], dict[str, RepositoryError]]:
+    """Return a restore point for each snapshot of the repositories that the index has lost, and name -> error."""
     known = {entry.repository for _, entry in contents.index.entries()} | set(contents.index.awaited)
     entries = []
     errors = {}
@@ -154,8 +154,10 @@ def recovered(contents: Contents) -> tuple[list[Moment], dict[str, RepositoryErr
             except RepositoryError as error:
                 errors[name] = error
     entries.sort(key=lambda entry: entry.time)
-    moments = [Moment(contents.next_run(), item.claim.partition("/")[0], item.time, entries=[item]) for item in entries]
-    return moments, errors
+    points = [
+        RestorePoint(contents.next_run(), item.claim.partition("/")[0], item.time, entries=[item]) for item in entries
+    ]
+    return points, errors
 
 
 def _entry_of(name: str, snapshot: Json) -> Entry:

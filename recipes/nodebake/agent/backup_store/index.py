@@ -60,20 +60,20 @@ class Entry:
 
 
 class Instant(StrEnum):
-    """The relation in time between the copies of one moment."""
+    """The relation in time between the copies of one restore point."""
 
     ONE = "one"  # there was an instant at which all its volumes were as their copies are
     COMMANDS = "commands"  # that holds for the files, but backup commands have made the other copies at other times
     SEVERAL = "several"  # the instant could not be had, or a claim's copy has failed
-    UNKNOWN = "unknown"  # version 0.5.0 has written the moment, or has rewritten the index after a rollback
+    UNKNOWN = "unknown"  # version 0.5.0 has written the restore point, or has rewritten the index after a rollback
 
 
 @dataclass(frozen=True)
-class Moment:
+class RestorePoint:
     """The objects and the claims of one namespace, as one run has saved them.
 
     Attributes:
-        run: Counts the moments. It orders the copies, because a clock can be wrong.
+        run: Counts the restore points. It orders the copies, because a clock can be wrong.
         namespace: The name of the namespace.
         time: The beginning of the run, in seconds since 1970.
         plan: ClusterTarget.completed_plan at that time.
@@ -102,8 +102,8 @@ class Index:
     Attributes:
         id: Tells this target from others.
         begun: The time at which the target got its index.
-        run: The highest Moment.run so far.
-        moments: The moments, the oldest first.
+        run: The highest RestorePoint.run so far.
+        moments: The restore points, the oldest first. The name is a stored key.
         checked: Namespace -> the time of its last maintenance. "" stands for the cluster's repository.
         damaged: The name of each repository that has failed its last check -> the time of the first such check.
         earlier: The ID of each snapshot in the cluster's repositories -> `run` when it was first seen. This orders
@@ -116,21 +116,21 @@ class Index:
     id: str
     begun: float
     run: int = 0
-    moments: list[Moment] = field(default_factory=list)
+    moments: list[RestorePoint] = field(default_factory=list)
     checked: dict[str, float] = field(default_factory=dict)
     damaged: dict[str, float] = field(default_factory=dict)
     earlier: dict[str, int] = field(default_factory=dict)
     awaited: list[str] = field(default_factory=list)
     pruned: dict[str, float] = field(default_factory=dict)
 
-    def entries(self) -> Iterator[tuple[Moment, Entry]]:
+    def entries(self) -> Iterator[tuple[RestorePoint, Entry]]:
         """Yield all copies, the oldest first."""
-        return ((moment, entry) for moment in self.moments for entry in moment.entries)
+        return ((point, entry) for point in self.moments for entry in point.entries)
 
-    def with_moment(self, moment: Moment) -> Index:
-        """Return the index with a new moment, or with a later state of a moment."""
-        moments = {other.run: other for other in (*self.moments, moment)}
-        return replace(self, run=max(self.run, moment.run), moments=[moments[run] for run in sorted(moments)])
+    def with_point(self, point: RestorePoint) -> Index:
+        """Return the index with a new restore point, or with a later state of a restore point."""
+        points = {other.run: other for other in (*self.moments, point)}
+        return replace(self, run=max(self.run, point.run), moments=[points[run] for run in sorted(points)])
 
     def with_garbage(self, names: Container[str]) -> Index:
         """Return the index in which these repositories need pruning."""
@@ -195,7 +195,7 @@ class Contents:
         self.files[name] = {path.removeprefix(f"{name}/") for path in found}
 
     def next_run(self) -> int:
-        """Return the number for a new moment."""
+        """Return the number for a new restore point."""
         with self._lock:
             self._last_run += 1
             return self._last_run

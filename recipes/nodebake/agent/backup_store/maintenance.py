@@ -17,7 +17,7 @@ from ..etcd.backup_target import Target
 from ..host import generations
 from ..host.system import System
 from . import catalog, objects, repair, retention
-from .index import Contents, Index, Moment
+from .index import Contents, Index, RestorePoint
 from .repository import Repository, digest_in
 from .write_limit import RESERVE
 
@@ -40,7 +40,7 @@ def is_due(contents: Contents, namespace: str) -> bool:
     """Return whether a check is due, or the target needs the space of a namespace's expired copies."""
     if is_check_due(contents, namespace):
         return True
-    return is_short(contents.target) and _remaining(contents, namespace) != _moments(contents.index, namespace)
+    return is_short(contents.target) and _remaining(contents, namespace) != _points(contents.index, namespace)
 
 
 def is_short(target: Target) -> bool:
@@ -71,15 +71,15 @@ def of_namespace(contents: Contents, namespace: str, unfinished: dict[str, float
     if errors and contents.lease and contents.lease.should_end.is_set():
         return
     kept = _remaining(contents, namespace, errors)
-    listed = {(entry.repository, entry.taken.snapshot) for moment in kept for entry in moment.entries}
+    listed = {(entry.repository, entry.taken.snapshot) for point in kept for entry in point.entries}
     intact = [name for name in repositories if name not in errors and name not in contents.index.damaged]
     for name in intact:  # first, because a snapshot without an entry could be taken for a lost one
         expired = [snapshot for snapshot in contents.snapshots(name) if (name, snapshot) not in listed]
         _delete_snapshots(contents, name, expired)
     # An operator, or an interrupted maintenance, may have deleted snapshots too.
     shrunk = {name for name in intact if _listed_snapshots(contents, name) - contents.snapshots(name)}
-    record = contents.note if kept == _moments(contents.index, namespace) else contents.change
-    record(lambda index: _with_moments(namespace, kept, is_checked, index).with_garbage(shrunk))
+    record = contents.note if kept == _points(contents.index, namespace) else contents.change
+    record(lambda index: _with_points(namespace, kept, is_checked, index).with_garbage(shrunk))
     for name in intact:
         unfinished_since = unfinished.get(name.partition("/")[2], 0)
         is_awaited = time.time() - unfinished_since < _UNFINISHED_S
@@ -113,13 +113,15 @@ def of_cluster(contents: Contents, claim_uids: Collection[str], *, is_thorough: 
     contents.change(lambda index: replace(index, awaited=awaited, checked={**index.checked, CLUSTER: time.time()}))
     # After the loss of an index, any file may belong to one of the recovered copies.
     if all(entry.taken.doubt != catalog.UNLISTED for _, entry in contents.index.entries()):
-        objects.delete_except(contents.target, {moment.objects for moment in contents.index.moments})
+        objects.delete_except(contents.target, {point.objects for point in contents.index.moments})
     repository = contents.keys[-1].of_cluster(contents.target)
     if "config" in contents.files.get(repository.name, ()):
         repository = replace(repository, stop=contents.lease.should_end if contents.lease else None)
         repair.check(contents, repository, _subset(is_thorough))
         if repository.name not in contents.index.damaged:
-            expired = retention.expired(catalog.read(contents).copies, _way_back(contents.target.system), _now())
+            expired = retention.expired(
+                catalog.read(contents).copies, _rollback_generation(contents.target.system), _now()
+            )
             snapshots = [copy.snapshot for copy in expired if copy.repository == repository]
             _delete_snapshots(contents, repository.name, snapshots)
             prune(contents, repository)
@@ -136,7 +138,7 @@ def read_the_rest(contents: Contents) -> list[str]:
                 problems.append(f"the repository {repository.name} of a retired key is damaged")
         except AgentError as error:
             problems.append(error.problem)
-    names = {moment.objects for moment in contents.index.moments} - {""}
+    names = {point.objects for point in contents.index.moments} - {""}
     for name in sorted(names - objects.intact(contents.target, names)):
         try:
             objects.load(contents.target, name)
@@ -196,31 +198,31 @@ def _delete_snapshots(contents: Contents, name: str, ids: Iterable[str]) -> None
     contents.files[name] = contents.files[name] - files
 
 
-def _remaining(contents: Contents, namespace: str, unchecked: Iterable[str] = ()) -> list[Moment]:
-    moments = _moments(contents.index, namespace)
+def _remaining(contents: Contents, namespace: str, unchecked: Iterable[str] = ()) -> list[RestorePoint]:
+    points = _points(contents.index, namespace)
     copies = catalog.listed_copies(contents, namespace)
     damaged = {*unchecked, *(name for name in contents.index.damaged if contents.snapshots(name))}
-    return retention.remaining(moments, copies, _way_back(contents.target.system), _now(), damaged)
+    return retention.remaining(points, copies, _rollback_generation(contents.target.system), _now(), damaged)
 
 
-def _moments(index: Index, namespace: str) -> list[Moment]:
-    return [moment for moment in index.moments if moment.namespace == namespace]
+def _points(index: Index, namespace: str) -> list[RestorePoint]:
+    return [point for point in index.moments if point.namespace == namespace]
 
 
-def _with_moments(namespace: str, kept: list[Moment], is_checked: bool, index: Index) -> Index:
-    others = [moment for moment in index.moments if moment.namespace != namespace]
+def _with_points(namespace: str, kept: list[RestorePoint], is_checked: bool, index: Index) -> Index:
+    others = [point for point in index.moments if point.namespace != namespace]
     checked = {**index.checked, namespace: time.time()} if is_checked else index.checked
-    return replace(index, moments=sorted([*others, *kept], key=lambda moment: moment.run), checked=checked)
+    return replace(index, moments=sorted([*others, *kept], key=lambda point: point.run), checked=checked)
 
 
 def _subset(is_thorough: bool) -> str:
     return "1/1" if is_thorough else f"{int(time.time() // _DAY_S) % _PARTS + 1}/{_PARTS}"
 
 
-def _way_back(system: System) -> int:
+def _rollback_generation(system: System) -> int:
     generations.check(system)  # without the target, the copies for a rollback would expire
     target = generations.record(system).target
-    return target.way_back.number if target and target.way_back else 0
+    return target.rollback_build.number if target and target.rollback_build else 0
 
 
 def _now() -> datetime:

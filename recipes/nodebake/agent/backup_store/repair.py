@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from functools import partial
 
 from .catalog import DAMAGED
-from .index import UNREADABLE, Contents, Entry, Index, Moment
+from .index import UNREADABLE, Contents, Entry, Index, RestorePoint
 from .repository import Repository, RepositoryError
 
 log = logging.getLogger(__name__)
@@ -123,9 +123,9 @@ def _salvage_snapshots(contents: Contents, repository: Repository) -> None:
         log.warning("the copy %s of %s has lost data", snapshot[:8], entry.claim)
         return replace(entry, taken=replace(entry.taken, snapshot=snapshot, fingerprint="", doubt=DAMAGED))
 
-    def with_salvaged(moment: Moment) -> Moment:
-        entries = list(map(salvaged, moment.entries))
-        return replace(moment, entries=entries, is_whole=moment.is_whole and entries == moment.entries)
+    def with_salvaged(point: RestorePoint) -> RestorePoint:
+        entries = list(map(salvaged, point.entries))
+        return replace(point, entries=entries, is_whole=point.is_whole and entries == point.entries)
 
     def changed(index: Index) -> Index:
         earlier = {old if old in present else new_ids.get(old, old): run for old, run in index.earlier.items()}

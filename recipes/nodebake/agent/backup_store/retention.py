@@ -11,7 +11,7 @@ from collections.abc import Container, Iterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
-from .index import Moment
+from .index import RestorePoint
 from .repository import Copy
 
 _RECENT = timedelta(hours=48)
@@ -20,12 +20,12 @@ _TIERS = ("%Y-%m-%d", "%G-%V")  # days and weeks
 _KEPT_CLAIMS = 4  # of the same name
 
 
-def expired(copies: Sequence[Copy], way_back: int, now: datetime) -> list[Copy]:
+def expired(copies: Sequence[Copy], rollback_generation: int, now: datetime) -> list[Copy]:
     """Return the copies that no claim needs.
 
     Args:
         copies: The copies, the oldest first.
-        way_back: The number of the generation to which a rollback returns, or 0 if there is none.
+        rollback_generation: The number of the generation to which a rollback returns, or 0 if there is none.
         now: The present time.
     """
     # Empty and inconsistent copies have series of their own, so they never displace a good copy.
@@ -40,40 +40,44 @@ def expired(copies: Sequence[Copy], way_back: int, now: datetime) -> list[Copy]:
         last_of_each_claim = {copy.uid: copy for copy in members}
         kept.update(list(last_of_each_claim.values())[-_KEPT_CLAIMS:])
         dispensable.update(set(members) - kept, _superseded(members, series.get((name, is_empty, True), []), now))
-    return [copy for copy in copies if copy in dispensable and (copy.before or 0) <= way_back]
+    return [copy for copy in copies if copy in dispensable and (copy.before or 0) <= rollback_generation]
 
 
 def remaining(
-    moments: Sequence[Moment], copies: Sequence[Copy], way_back: int, now: datetime, damaged: Container[str] = ()
-) -> list[Moment]:
-    """Return what stays of one namespace's moments.
+    points: Sequence[RestorePoint],
+    copies: Sequence[Copy],
+    rollback_generation: int,
+    now: datetime,
+    damaged: Container[str] = (),
+) -> list[RestorePoint]:
+    """Return what stays of one namespace's restore points.
 
-    A namespace keeps whole moments by the same rules as a claim. Any other moment keeps its objects for as long as it
-    has a copy that its claim needs.
+    A namespace keeps whole restore points by the same rules as a claim. Any other restore point keeps its objects for
+    as long as it has a copy that its claim needs.
 
     Args:
-        moments: The moments, the oldest first.
+        points: The restore points, the oldest first.
         copies: Their copies whose snapshots exist.
-        way_back: See expired().
+        rollback_generation: See expired().
         now: The present time.
         damaged: The names of the damaged repositories, whose older copies may be the only usable ones.
     """
-    whole = {moment.run for moment in moments if (moment.before or 0) > way_back}
-    whole |= {moment.run for moment in moments if _time_of(moment) > now - _RECENT}
-    last_whole = max((moment.run for moment in moments if moment.is_whole), default=0)
-    # Incomplete moments are all that a namespace has for as long as one of its claims cannot be copied.
-    for series in ([m for m in moments if m.is_whole], [m for m in moments if m.run > last_whole and m.objects]):
+    whole = {point.run for point in points if (point.before or 0) > rollback_generation}
+    whole |= {point.run for point in points if _time_of(point) > now - _RECENT}
+    last_whole = max((point.run for point in points if point.is_whole), default=0)
+    # Incomplete restore points are all that a namespace has for as long as one of its claims cannot be copied.
+    for series in ([m for m in points if m.is_whole], [m for m in points if m.run > last_whole and m.objects]):
         whole |= {series[position].run for position in _retained(list(map(_time_of, series)), now)}
-    needed = {(copy.run, copy.name) for copy in set(copies) - set(expired(copies, way_back, now))}
+    needed = {(copy.run, copy.name) for copy in set(copies) - set(expired(copies, rollback_generation, now))}
     kept = []
-    for moment in moments:
+    for point in points:
         entries = [
-            entry for entry in moment.entries if (moment.run, entry.claim) in needed or entry.repository in damaged
+            entry for entry in point.entries if (point.run, entry.claim) in needed or entry.repository in damaged
         ]
-        if moment.run in whole or (entries and entries == moment.entries):
-            kept.append(moment)
+        if point.run in whole or (entries and entries == point.entries):
+            kept.append(point)
         elif entries:
-            kept.append(replace(moment, entries=entries, is_whole=False))
+            kept.append(replace(point, entries=entries, is_whole=False))
     return kept
 
 
@@ -96,5 +100,5 @@ def _superseded(members: Sequence[Copy], consistent: Sequence[Copy], now: dateti
             yield copy
 
 
-def _time_of(moment: Moment) -> datetime:
-    return datetime.fromtimestamp(moment.time, UTC)
+def _time_of(point: RestorePoint) -> datetime:
+    return datetime.fromtimestamp(point.time, UTC)

@@ -27,7 +27,7 @@ from ..kube.client import Api
 from ..kube.resources import NAMESPACE
 from . import bound_claims, catalog, lease, proofs, target_status
 from .bound_claims import Claim, Result
-from .index import Contents, Index, Moment
+from .index import Contents, Index, RestorePoint
 from .repository import REMEDY, Copy, digest_in, last_good
 from .target_status import TargetStatus
 
@@ -108,9 +108,9 @@ def damage(contents: Contents) -> str:
     return ". ".join([*findings, REMEDY]) if findings else ""
 
 
-def last_moments(contents: Contents) -> dict[str, float]:
-    """Return namespace -> the time of its last whole moment."""
-    return {moment.namespace: moment.time for moment in contents.index.moments if moment.is_whole}
+def last_points(contents: Contents) -> dict[str, float]:
+    """Return namespace -> the time of its last whole restore point."""
+    return {point.namespace: point.time for point in contents.index.moments if point.is_whole}
 
 
 def result_for(claim: Claim, listed: Sequence[Copy]) -> Result:
@@ -143,21 +143,21 @@ def _opened(target: Target, api: Api, own_lease: lease.Lease) -> Contents:
         log.warning("%s. Going on with an earlier list", problem)
     names = [key.of_cluster(target).name for key in contents.keys]
     earlier = {snapshot for name in names for snapshot in contents.snapshots(name)}
-    moments, errors = catalog.recovered(contents)
+    points, errors = catalog.recovered(contents)
     for name, error in errors.items():
         # Once the repository has a listed copy, its other snapshots would count as forged.
         if not catalog.repository_named(contents, name).cannot_open():
             raise error
         log.warning("%s", error)
-    if moments or earlier != contents.index.earlier.keys() or not contents.is_stored:
-        contents.change(partial(_completed, moments, earlier))
+    if points or earlier != contents.index.earlier.keys() or not contents.is_stored:
+        contents.change(partial(_completed, points, earlier))
     return contents
 
 
-def _completed(moments: list[Moment], earlier: set[str], index: Index) -> Index:
+def _completed(points: list[RestorePoint], earlier: set[str], index: Index) -> Index:
     index = replace(index, earlier={snapshot: index.earlier.get(snapshot, index.run) for snapshot in sorted(earlier)})
-    for moment in moments:
-        index = index.with_moment(moment)
+    for point in points:
+        index = index.with_point(point)
     return index
 
 
@@ -191,7 +191,7 @@ def _publish(api: Api, contents: Contents, status: TargetStatus) -> None:
 
 
 def _facts(status: TargetStatus, contents: Contents) -> dict[str, object]:
-    return {"targets": _with_attached(status, contents), "damage": damage(contents), "moments": last_moments(contents)}
+    return {"targets": _with_attached(status, contents), "damage": damage(contents), "moments": last_points(contents)}
 
 
 def _with_attached(status: TargetStatus, contents: Contents) -> dict[str, float]:

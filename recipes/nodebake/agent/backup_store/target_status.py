@@ -35,7 +35,7 @@ class TargetStatus:
         unsaved: Namespace -> why its objects are not saved as it wishes.
         mixed: Namespace -> why its claims were not copied at one instant the last time.
         untended: Namespace -> why its last maintenance has failed.
-        moments: Namespace -> the time of its last whole moment at the attached target.
+        moments: Namespace -> the time of its last whole restore point at the attached target.
         etcd_backup: The time of the newest backup of etcd at that target, from any machine.
     """
 

@@ -97,19 +97,19 @@ def _save_images(system: System, *, is_scheduled: bool = False) -> None:
 
 
 def list_backups() -> None:
-    """Print the backups of etcd at the backup target. On a control plane, also print the copies and the moments."""
+    """Print the backups of etcd at the backup target. A control plane also prints copies and restore points."""
     require_root()
     system = System()
     lines = [f"{copy.size / 1e6:7.1f} MB  {copy.name}" for copy in uploads.listed(system)]
     print("\n".join(lines) or "The backup target has no backup of this cluster's etcd.")
     if identity.identity(system).role != "control-plane":
         return
-    from ..restore.application import moments  # needs `cryptography`, which only control planes have
+    from ..restore.application import restore_points  # needs `cryptography`, which only control planes have
 
     with backup_target.attached(system) as target:
         contents = Contents(target)
         found = catalog.read(contents)
-    for text in moments.listing(contents.index):
+    for text in restore_points.listing(contents.index):
         print(f"\n{text}")
     by_claim = sorted(found.copies, key=lambda copy: copy.name)
     for name, copies in groupby(by_claim, key=lambda copy: copy.name):

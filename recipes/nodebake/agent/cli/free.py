@@ -50,7 +50,7 @@ def _names_of(entry: Entry) -> set[str]:
 
 
 def _row(entry: Entry) -> tuple[str, ...]:
-    term = "never" if entry.way_back is None else "when its update can no longer be rolled back"
+    term = "never" if entry.rollback_generation is None else "when its update can no longer be rolled back"
     if entry.days_left is not None:
         term = f"in {entry.days_left} days" if entry.days_left > 1 else "within a day"
     return entry.claim or entry.volume, entry.name, describe_size(entry.size), term

@@ -109,7 +109,7 @@ def problems(rows: Sequence[MachineRow]) -> list[Problem]:
         if row.fault:
             names[row.fault].append(row.name)
         if row.reason or row.position == Position.BEHIND:
-            names[f"not at the target: {row.reason or row.position}"].append(row.name)
+            names[f"not at the target generation: {row.reason or row.position}"].append(row.name)
     return [Problem(Kind.MACHINE, names[text], f"{abbreviate(names[text])}: {text}") for text in names]
 
 

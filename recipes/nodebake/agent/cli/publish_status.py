@@ -22,11 +22,11 @@ from . import cluster_status
 from .cluster_status import ClusterStatus
 
 _SUMMARIES = {
-    Kind.MACHINE: "not healthy, or not at the target",
+    Kind.MACHINE: "not healthy, or not at the target generation",
     Kind.CLUSTER: "an update, a recovery or the cluster's objects need attention",
     Kind.RESTORE: "a restore may be unfinished",
     Kind.SPACE: "a claim or a disk is nearly full",
-    Kind.RELEASE: "a Helm release is missing, has failed, or differs from the target",
+    Kind.RELEASE: "a Helm release is missing, has failed, or differs from the target generation",
     Kind.WORKLOAD: "pods do not run as they should, or an object or its data is missing",
     Kind.BACKUP: "a backup is missing, is old, has failed, or is not consistent",
 }

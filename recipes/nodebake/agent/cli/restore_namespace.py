@@ -12,7 +12,7 @@ from .requirements import local_content_service
 
 
 def restore(
-    name: str, moment: str, without: Sequence[str], *, keep_data: bool, cancel: bool, dry_run: bool, yes: bool
+    name: str, point: str, without: Sequence[str], *, keep_data: bool, cancel: bool, dry_run: bool, yes: bool
 ) -> None:
     """Restore a namespace, or give up its restore. The parser's help describes the options."""
     if not re.fullmatch("[a-z0-9][a-z0-9-]{0,62}", name):
@@ -21,4 +21,4 @@ def restore(
     from ..restore.application import main, plan  # needs `cryptography`, which only control planes have
 
     run = main.cancel if cancel else main.restore
-    run(System(), plan.Options(name, moment, keep_data, without, dry_run, yes))
+    run(System(), plan.Options(name, point, keep_data, without, dry_run, yes))

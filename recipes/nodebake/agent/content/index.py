@@ -25,7 +25,7 @@ LOSS_MARKER = "entries.lost"  # exists from the loss of both copies until the op
 OFFERED = "update/offered"  # the last bundle that an operator has brought
 STARTED = "update/started"  # the last bundle whose rollout has started
 FINISHED = "update/finished"  # the last round that all control planes have had
-PREVIOUS = "update/previous"  # the bundle of ClusterTarget.way_back
+PREVIOUS = "update/previous"  # the bundle of ClusterTarget.rollback_build
 BUNDLES = (FINISHED, STARTED, OFFERED, PREVIOUS)
 MACHINE_LIST = "update/reboot"  # the machines of the last rollout that had no bundle
 

@@ -76,7 +76,7 @@ class Membership:
                 with self._parsing:
                     bundles[name] = _read(self._store, digest)
             except (AgentError, OSError, ValueError, LookupError) as error:
-                log.debug("cannot read the manifest of %s: %s", name, error)
+                log.debug("cannot read the signed manifest of %s: %s", name, error)
         return bundles
 
 

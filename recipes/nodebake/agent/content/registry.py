@@ -152,7 +152,7 @@ class Registry:
         if self._baked.current.names.get(name, digest) != digest:
             raise RequestError(
                 HTTPStatus.CONFLICT,
-                f"cannot add the container image {name}: another image with this name is baked into the cluster",
+                f"cannot add the container image {name}: another image with this name comes from the build",
                 "Use another tag, or change `images` in the cluster file and update the cluster",
             )
         architectures = self._architectures(digest)
@@ -186,7 +186,7 @@ class Registry:
         if name in self._baked.current.names and not self._added(name):
             raise RequestError(
                 HTTPStatus.CONFLICT,
-                f"cannot remove the container image {name}: it is baked into the cluster",
+                f"cannot remove the container image {name}: it comes from the build",
                 "Remove it from `images` in the cluster file, and update the cluster",
             )
         self._resolve_added(name)

@@ -144,7 +144,7 @@ class Relay:
         if self._current and self._current.rollout.manifest == rollout.manifest:
             self._current = self._current._replace(rollout=rollout)
         else:
-            log.debug("received the rollout of a new update bundle, with the manifest %s", rollout.manifest)
+            log.debug("received the rollout of a new update bundle, with the signed manifest %s", rollout.manifest)
             parsed = update_round.parse(b"".join(self._store.read(rollout.manifest)))
             workers = (name for name, machine in parsed.machines.items() if machine.role == "worker")
             new_workers = frozenset(name for name in workers if f"system:node:{name}" not in self._nodes)
@@ -213,7 +213,7 @@ class Relay:
         if self._current is None or self._authenticate(request, name) is None:
             raise RequestError(
                 HTTPStatus.FORBIDDEN,
-                f"cannot send the update's manifest: this control plane has no update for {name}, or the request does"
+                f"cannot send the signed manifest: this control plane has no update for {name}, or the request does"
                 " not come from that machine",
             )
         request.answer_blob(self._store, self._current.rollout.manifest)

@@ -100,7 +100,7 @@ class _ConfigMap(NamedTuple):
 
 
 REMEDY = (
-    "To apply all objects of the target now, although its update has not finished, run:"
+    "To apply all objects of the target generation now, although its update has not finished, run:"
     f" {command_to_delete(NAME)}. Or resume the update, or roll it back"
 )
 _CONFIG_MAP = Reader(_ConfigMap, f"the ConfigMap {NAME}", REMEDY)

@@ -71,7 +71,7 @@ def check(system: System, artifact: Artifact) -> None:
         raise InstallError(
             ExitCode.UNSAFE_VERSION,
             "cannot move this machine from Nodebake 0.3: the last update was rolled back or aborted, and the move"
-            " would repeat its changes with no way back",
+            " would repeat its changes, and no rollback could undo them",
             "return to Nodebake 0.3 and to the site as it was before the upgrade. Revert or correct those"
             " changes in the cluster file, and finish one update",
         )
@@ -85,14 +85,14 @@ def check(system: System, artifact: Artifact) -> None:
 
 
 def convert(system: System, artifact: Artifact) -> None:
-    """Give the machine the state that the artifact's agent expects, and end its way back to 0.3."""
+    """Give the machine the state that the artifact's agent expects, and rule out a rollback to 0.3."""
     log.info("moving this machine from Nodebake 0.3. No rollback returns to that version")
     newest = system.load(_NEWEST, HEAD.at(_NEWEST, _DAMAGED_REMEDY), MAX_BYTES)
     generations.remember(system, GenerationRecord(newest, _converted_target(system)))
     for path in directory.declared(system):  # without a mark, a claim's empty disk would count as a replaced disk
         directory.Directory(system, path).record(0)
     system.path(_TIME_SERVERS).unlink(missing_ok=True)  # it would add the ISO's servers to the cluster file's
-    system.path(paths.WAY_BACK_ARTIFACT).unlink(missing_ok=True)
+    system.path(paths.ROLLBACK_ARTIFACT).unlink(missing_ok=True)
     if installed := generation_store.newest(system):
         (installed.folder / "previous").unlink(missing_ok=True)
     if first := generations.running(artifact.node_files):
@@ -183,7 +183,7 @@ def _key_round(node_files: System) -> int:
 
 
 def _converted_target(system: System) -> ClusterTarget | None:
-    """Return the target without its bundles and as unfinished, so that no plan makes it the way back."""
+    """Return the target without its bundles and as unfinished, so that no plan makes it the rollback generation."""
     old = _old_target(system)
     if old is None:
         return None

@@ -50,7 +50,7 @@ def check_update(system: System, artifact: Artifact, reason: Reason) -> None:
             " finished it, install this machine from its newest ISO",
         )
     brings_new_release = reason == Reason.UPDATE and versions.distance(installed, NODEBAKE_VERSION) > 0
-    if brings_new_release and is_too_old(earlier := _offered_way_back(system)):
+    if brings_new_release and is_too_old(earlier := _offered_rollback_generation(system)):
         raise InstallError(
             ExitCode.UNSAFE_VERSION,
             f"{action}: a rollback would return to Nodebake {earlier}, because the last update has not finished"
@@ -88,13 +88,13 @@ def _is_catching_up(system: System, artifact: Artifact) -> bool:
     return is_confirmed or bool(system.exists(paths.NEW_MACHINE))
 
 
-def _offered_way_back(system: System) -> str:
+def _offered_rollback_generation(system: System) -> str:
     """Return the version to which a rollback of the offered update would return, or "" if the machine lacks it."""
     rollout = last_rollout.read(system)
     if rollout is None or rollout.state != RolloutState.OFFERED or rollout.target is None:
         return ""
-    way_back = rollout.target.way_back
+    rollback_build = rollout.target.rollback_build
     for generation in generation_store.earlier(system):
-        if way_back and generations.running(generation.node_files) == way_back.generation:
+        if rollback_build and generations.running(generation.node_files) == rollback_build.generation:
             return version_of(generation)
     return ""

@@ -41,16 +41,16 @@ class RollbackClones:
 
     Args:
         system: This machine.
-        way_back: The number of the generation to which a rollback would return.
+        rollback_generation: The number of the generation to which a rollback would return.
         wanted: The name of a PersistentVolume -> its directory, for each clone to keep.
 
     Attributes:
         results: The name of a PersistentVolume -> its clone, or why it gets none.
     """
 
-    def __init__(self, system: System, way_back: int, wanted: Mapping[str, Directory]) -> None:
+    def __init__(self, system: System, rollback_generation: int, wanted: Mapping[str, Directory]) -> None:
         self._system = system
-        self._way_back = way_back
+        self._rollback_generation = rollback_generation
         self._wanted = wanted
         self.results: dict[str, CloneResult | AgentError] = {}
         for volume, directory in wanted.items():
@@ -131,7 +131,9 @@ class RollbackClones:
     def _require_room_to_grow(self, place: Path, size: int) -> None:
         """Raise AgentError unless the disk can bear that pods rewrite all data which the only copies share."""
         entries = _clones_on(self._system, place)
-        only_copies = [entry for entry in entries if entry.way_back == self._way_back and not entry.copy]
+        only_copies = [
+            entry for entry in entries if entry.rollback_generation == self._rollback_generation and not entry.copy
+        ]
         size += sum(set_aside.measure(self._system, entry) for entry in only_copies)
         if headroom.is_short(self._system, place, size):
             raise AgentError(
@@ -141,7 +143,7 @@ class RollbackClones:
 
     def _set_aside(self, volume: str, home: int, snapshot: str, subdirectory: str) -> str:
         directory = self._wanted[volume]
-        name = set_aside.name_for_clone(self._way_back, snapshot, subdirectory)
+        name = set_aside.name_for_clone(self._rollback_generation, snapshot, subdirectory)
         cloning.write_back(directory)
         with pinned(directory.work) as work:
             os.rename(TOP, work / name, src_dir_fd=home)
@@ -186,7 +188,7 @@ def make_room(system: System, copied: Callable[[], Container[str]], place: Path,
 def _clones_on(system: System, place: Path) -> list[Entry]:
     """Return the kept clones on the disk of a directory, the oldest first."""
     device = place.stat().st_dev
-    clones = [entry for entry in set_aside.scan(system) if entry.way_back is not None]
+    clones = [entry for entry in set_aside.scan(system) if entry.rollback_generation is not None]
     return [entry for entry in clones if set_aside.disk_of(system, entry).stat().st_dev == device]
 
 

@@ -112,20 +112,25 @@ class Expiry:
 
     def _outdated_clones(self, found: list[Entry]) -> dict[Entry, str]:
         """Return each clone that no rollback can use -> the reason."""
-        clones = [entry for entry in found if entry.way_back is not None]
+        clones = [entry for entry in found if entry.rollback_generation is not None]
         target = generations.record(self._system).target if clones else None
         if target is None:
             return {}
         youngest_s: dict[tuple[str, int | None], float] = {}
         for entry in clones:
             age_s = self._accounts[entry.key].age_s
-            youngest_s[entry.volume, entry.way_back] = min(age_s, youngest_s.get((entry.volume, entry.way_back), age_s))
+            youngest_s[entry.volume, entry.rollback_generation] = min(
+                age_s, youngest_s.get((entry.volume, entry.rollback_generation), age_s)
+            )
         reasons = {}
         for entry in clones:
-            if target.way_back and (entry.way_back or 0) < target.way_back.number:
+            if target.rollback_build and (entry.rollback_generation or 0) < target.rollback_build.number:
                 reasons[entry] = "its update can no longer be rolled back"
             # After a rollback, the earlier clone is needed until the next attempt has really begun.
-            elif not target.is_rollback and self._accounts[entry.key].age_s > youngest_s[entry.volume, entry.way_back]:
+            elif (
+                not target.is_rollback
+                and self._accounts[entry.key].age_s > youngest_s[entry.volume, entry.rollback_generation]
+            ):
                 reasons[entry] = "a later attempt to update has made a new clone"
         return reasons
 

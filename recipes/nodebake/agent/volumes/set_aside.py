@@ -81,7 +81,7 @@ class Entry:
         return 0
 
     @property
-    def way_back(self) -> int | None:
+    def rollback_generation(self) -> int | None:
         """For a clone from before an update, the generation to which the update's rollback returns."""
         match = _CLONE.fullmatch(self.name)
         return int(match[1]) if match else None
@@ -110,9 +110,9 @@ def claim_of(volume: str) -> str:
     return f"{match[2]}/{match[3]}" if match else ""
 
 
-def name_for_clone(way_back: int, snapshot: str, subdirectory: str) -> str:
+def name_for_clone(rollback_generation: int, snapshot: str, subdirectory: str) -> str:
     """Return the name for a new clone of a volume, or of only its `subdirectory`. `snapshot` may be ""."""
-    parts = [time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()), str(way_back), snapshot[:8]]
+    parts = [time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()), str(rollback_generation), snapshot[:8]]
     name = BEFORE + "-".join(filter(None, parts))
     if subdirectory:
         name += f"+{quote(subdirectory, safe='')}"

@@ -157,7 +157,7 @@ _BACKUP_TARGET = Kind(
 _SNI = Kind("key of publicCertificate", (SecretLocation("control-plane", f"{API_SNI}.key"), _OPERATOR_OBJECTS, _VALUES))
 _SSH = Kind("baked SSH host key", tuple(SecretLocation(role, node.HOST_KEY) for role in ROLES), per_machine=True)
 _OPERATOR_SECRETS = Kind("secrets in the operator's objects", (_OPERATOR_OBJECTS, _VALUES))
-_MANIFESTS = Kind("signing key of manifests")
+_MANIFESTS = Kind("signing key of artifacts")
 _SERIALS = Kind("seed of serial numbers")
 _RECOVERY = Kind("key that opens recovery keys")
 _PASSPHRASE = Kind("ISO passphrase", per_machine=True)
@@ -242,7 +242,7 @@ class Audit:
         """
         # Every payload also contains the first-boot program, and is checked with it.
         files = [File(f"/{name}", data=data) for name, data in documents.items() if name != "first-boot"]
-        _raise([error for file in files for error in self._violations(file, {}, None)], f"{machine.name}'s seed")
+        _raise([error for file in files for error in self._violations(file, {}, None)], f"{machine.name}'s ISO")
 
     def _violations(
         self,

@@ -21,7 +21,7 @@ _REFUSED: Final = {
     ),
     "the machine would not start its services": r"single|[sS]|emergency|rescue|systemd\.(unit|run|confirm_spawn)",
     "it asks for a root shell without a password": r"(systemd\.)?break|shell|systemd\.(debug|crash)_shell",
-    "the seed configures the machine": r"ds|ci\..*|cloud_.*|network_config|ip6?|systemd\.(hostname|machine_id)",
+    "the ISO configures the machine": r"ds|ci\..*|cloud_.*|network_config|ip6?|systemd\.(hostname|machine_id)",
     "Nodebake needs what this argument turns off": (
         rf"nomodule|noefi|efi=.*noruntime.*|(module_|modprobe\.)blacklist=(.*,)?({_MODULES})(,.*)?"
         r"|systemd\.mask=(nodebake|cloud_|assemble_).*|systemd\.unified_cgroup_hierarchy=(0|no|false|off)"

@@ -162,7 +162,7 @@ def _merged_releases(base: list[YamlValue], site: list[YamlValue]) -> list[YamlV
     """Return the base's releases in their order, each merged with the site's entry, and then the site's others."""
     for item in site:
         if sum(_extends(item, release) for release in base) > 1 and "namespace" not in item.value:
-            problem = "cannot extend a release: the base has several releases with this name"
+            problem = "cannot extend a release: the base file has several releases with this name"
             raise BakeError(problem, where=Location(item.file, item.line, item.column), remedy="Add its namespace.")
     releases = []
     for release in base:

@@ -867,7 +867,7 @@ def _explain(document: Document, detail: ErrorDetails) -> BakeError:
         problem = f"{name} has no value"
         remedy = translation or "Give it a value, or remove the key."
         if document.base and node.file == document.file:
-            remedy += f" To drop the base's value, also move the key from {document.base.name} to the other sites."
+            remedy += f" To drop the base file's value, also move the key from {document.base.name} to the other sites."
     elif kind == "too_short":
         problem = f"{name} is an empty list"
         remedy = "Add at least one item."

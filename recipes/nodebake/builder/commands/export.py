@@ -48,7 +48,9 @@ def write_export(build: Build, base: str | None = None, sites: Sequence[Build] =
     host = build.host
     if host.imported:
         remedy = f'export on the connected host. If this is that host, remove the section "{IMPORTED}" from this file'
-        raise BakeError("cannot export: this site builds from an import", where=host.choices.path, remedy=remedy)
+        raise BakeError(
+            "cannot export: this site directory builds from an import", where=host.choices.path, remedy=remedy
+        )
     owner = "sites" if sites else build.cluster.name
     records = host.build / f"{owner}.exports"  # lists the content of each export so far. `doit clean` keeps it
     carriers = _carriers(records, base.lower()) if base else {}
@@ -108,7 +110,7 @@ def _carriers(folder: Path, base: str) -> dict[str, str]:
     records = {path.name: path for path in folder.glob("*")}
     if base not in records:
         raise BakeError(
-            f"cannot use base={base}: this site has no record of an export with that SHA-256",
+            f"cannot use base={base}: this site directory has no record of an export with that SHA-256",
             where=folder,
             remedy=f'use the 64 digits in the section "{IMPORTED}" of the inside host\'s lock file, or omit base=',
         )
@@ -169,13 +171,15 @@ def import_export(build: Build, name: str, sha256: str) -> None:
                 LockEntry(host, section, key).mark_verified(value)
     host.choices.replace({**manifest.lock, IMPORTED: {"created": created, "sha256": digest}})
     print(f"Imported the export of {created}. {security_status(host.choices)}")
-    print(f"This site downloads nothing. Next: {'doit update' if build.ownership.id_path.exists() else 'doit'}")
+    print(
+        f"This site directory downloads nothing. Next: {'doit update' if build.ownership.id_path.exists() else 'doit'}"
+    )
 
 
 def _check(path: Path, manifest: export_file.Manifest, created: str, host: BuildHost) -> None:
     if created < host.imported and _ACCEPT_OLDER not in host.accepted:
         raise BakeError(
-            f"cannot import the export of {created}: this site has the newer export of {host.imported}",
+            f"cannot import the export of {created}: this site directory has the newer export of {host.imported}",
             where=path,
             remedy=f"use the newest export. To go back, and lose security fixes, add accept={_ACCEPT_OLDER}",
         )

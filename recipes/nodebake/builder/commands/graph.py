@@ -33,7 +33,7 @@ def enter_site() -> Path:
     """Change to the directory of dodo.py, and return that file."""
     file = Path(argument("file") or os.environ.get("DOIT_FILE", "dodo.py")).absolute()
     if not file.is_file():
-        remedy = "run doit in the directory of a site. To create one: doit new DIR"
+        remedy = "run doit in a site directory. To create one: doit new DIR"
         raise BakeError("cannot load the tasks: this file does not exist", where=file, remedy=remedy)
     os.chdir(file.parent)
     # A site's dodo.py may import the modules next to it. They must not replace those that Nodebake imports later.

@@ -126,7 +126,7 @@ def overview(directory: sites.Directory) -> Result:
     if any(remarks.values()):
         paragraphs.append(table((f"{name}:", text) for name, text in remarks.items() if text))
     if any(state.history.records and state.receipt is None for state in states.values()):
-        paragraphs.append(f"Without a receipt, EXPIRES is the date of the base generation.\n{_GET_A_RECEIPT}")
+        paragraphs.append(f"Without a receipt, EXPIRES is the date of the starting generation.\n{_GET_A_RECEIPT}")
     return replace(sites.combine(results), text="\n\n".join(paragraphs))
 
 

@@ -156,9 +156,7 @@ def encrypt(build: Build, arguments: Sequence[str]) -> None:
     _renew_store(build)
     encryption.encrypt(build.store_dir, build.key, after.lines)
     print(f"Encrypted the secret store as {build.store_dir / encryption.ENCRYPTED}. No plaintext file is left there.")
-    print(
-        "Artifacts (kubeconfigs, seeds, tarballs) still contain secrets, and backups may contain the plaintext files."
-    )
+    print("Artifacts (kubeconfigs, ISOs, tarballs) still contain secrets, and backups may contain the plaintext files.")
     _print_recipients(before, after)
     print("Commit the store together with the cluster file, its ID, history and lock file.")
     if (public := build.cluster.public_certificate) and public.key_file:

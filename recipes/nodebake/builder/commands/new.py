@@ -99,7 +99,7 @@ def create_site(folder: Path, arguments: Mapping[str, str]) -> str:
     Raises:
         BakeError: If a value is missing or invalid, or if a file exists or cannot be written.
     """
-    with os_errors("cannot create a site", where=folder, remedy="choose another directory"):
+    with os_errors("cannot create a site directory", where=folder, remedy="choose another directory"):
         _refuse_existing(folder, ["dodo.py", "doit.cfg"])  # before the operator answers any question
         values = _values(folder, arguments)
         files = _render(values)
@@ -112,7 +112,7 @@ def _refuse_existing(folder: Path, names: Sequence[str]) -> None:
     for path in (folder / name for name in names):
         if os.path.lexists(path):
             raise BakeError(
-                "cannot create a site: this file already exists",
+                "cannot create a site directory: this file already exists",
                 where=path,
                 remedy="choose another directory, or move the file away",
             )
@@ -125,7 +125,7 @@ def _values(folder: Path, arguments: Mapping[str, str]) -> dict[str, Any]:
     if missing and not sys.stdin.isatty():
         words = " ".join(f"{setting.name}={setting.placeholder}" for setting in missing)
         raise BakeError(
-            "cannot create a site: arguments are missing, and there is no terminal to ask for them",
+            "cannot create a site directory: arguments are missing, and there is no terminal to ask for them",
             remedy=f"add {words}. doit help new shows all arguments",
         )
     to_ask = [setting for setting in SETTINGS if missing and setting.name not in arguments]
@@ -152,7 +152,9 @@ def _ask(setting: Setting, default: str | None) -> Any:
             if text is not None:
                 return setting.parse(text) if text else None
         except EOFError:
-            raise BakeError("cannot create a site: unexpected end of input", remedy="run doit new again") from None
+            raise BakeError(
+                "cannot create a site directory: unexpected end of input", remedy="run doit new again"
+            ) from None
         except Malformed as error:
             print(printable(f"  {error.problem}. {error.remedy}"))
 
@@ -192,7 +194,7 @@ def _first_addresses(
         if max(offsets) < subnet.num_addresses - 1 and gateway not in [subnet[offset] for offset in offsets]:
             return subnet[0] + control_plane, subnet[0] + worker
     raise BakeError(
-        f"cannot create a site: {subnet} has no room for {control_planes + workers} machines in a row",
+        f"cannot create a site directory: {subnet} has no room for {control_planes + workers} machines in a row",
         remedy="choose a larger network, or start with fewer machines and add the others to the cluster file",
     )
 
@@ -212,7 +214,9 @@ def _validate(cluster_file: str) -> None:
             validation.load(Path(file.name), now=datetime.now(UTC))
         except BakeError as error:  # its place is in a file that the operator never sees
             causes = single_errors(error)
-            errors = [BakeError(f"cannot create a site: {cause.problem}", remedy=cause.remedy) for cause in causes]
+            errors = [
+                BakeError(f"cannot create a site directory: {cause.problem}", remedy=cause.remedy) for cause in causes
+            ]
             raise BakeErrors(errors) from error
 
 

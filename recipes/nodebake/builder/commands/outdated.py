@@ -58,7 +58,7 @@ def outdated(build: Build) -> Result:
 
 def _describe(build: Build, answers: _Answers) -> Result:
     if build.host.imported:
-        problem = "cannot look for newer versions: this site builds from an import, and contacts no server"
+        problem = "cannot look for newer versions: this site directory builds from an import, and contacts no server"
         raise BakeError(problem, where=build.host.choices.path, remedy="run doit outdated on the connected host")
     statuses, errors = _components(build, answers)
     lines = [table([("COMPONENT", "VERSION", "NEWEST PATCH", "SETTING"), *map(_row, statuses)])]

@@ -68,7 +68,7 @@ def rehearse(site: Build, manifests: Sequence[str]) -> Result:
             old = _build(first, old_site, "node", "admin")
         system = system_image(first)
         stage = Stage(first.paths.folder, first.cluster, system, disks, namespaces)
-        omission = "Git does not have the base generation. Name the earlier state with from="
+        omission = "Git does not have the starting generation. Name the earlier state with from="
         if origin:  # the machines boot in the meantime
             second = site.throwaway(shrink(site.cluster), disks / ".site")
             new = _build(second, site.cluster, "update")

@@ -81,13 +81,13 @@ def what_to_save(build: Build) -> str:
     if secret_files.ignores_store(build):
         return (
             f"\nThe key of the secret store is {key}\n"
-            f"git ignores {folder}, so `git clean` deletes this cluster's keys, and a clone lacks them.\n"
-            "For a cluster that you want to keep, create a site of your own: doit new NAME"
+            f"git ignores {folder}, so `git clean` deletes this cluster's keys, and a Git clone lacks them.\n"
+            "For a cluster that you want to keep, create a site directory: doit new NAME"
         )
     return (
         f"\nThe key of the secret store is {key}\n"
         "It is the one thing to save, for example in a password manager, and it never changes.\n"
-        f"Commit the site with {folder}. A clone and that key can then build the next update.\n"
+        f"Commit the site directory with {folder}. A Git clone and that key can then build the next update.\n"
         "The store also keeps your secret files, but not the image archives or certificates that git ignores."
     )
 
@@ -136,7 +136,7 @@ def disks(build: Build, nodes: Sequence[Node]) -> str:
         _install_by(build, nodes),
         "Write a disk image to a machine's disk, for example:",
         f"  gzip -dc {_short(build.paths.disk(nodes[0]))} | sudo dd of=/dev/sdX bs=4M conv=fsync",
-        "Disk images contain secrets, like the seeds.",
+        "Disk images contain secrets, like the ISOs.",
     ]
     return "\n".join(lines)
 
@@ -219,7 +219,7 @@ def _new_isos(build: Build) -> str:
     thin = {node.name for node in nodes if node.media == "thin"}
     shared = ", with this build's shared ISOs" if thin else ""
     if thin and any(node.media == "thin" and node.name not in thin for node in build.cluster.nodes):
-        shared += ".\nKeep the earlier shared ISOs too: the other machines' seeds need them"
+        shared += ".\nKeep the earlier shared ISOs too: the other machines' own ISOs need them"
     names = join_ranges([node.name for node in nodes])
     return f"New ISOs {since}: {names}. Carry them from {_short(build.paths.seeds)} too{shared}.\n{expired}".rstrip()
 
@@ -379,7 +379,7 @@ def cluster(build: Build) -> str:
     # Two administrators who build from copies of one secret store can compare this line.
     history = build.ownership.history()
     pairs.append(("generation", f"{history.newest.number} ({history.newest.digest or 'not built'})"))
-    pairs.append(("base of updates", f"generation {history.base.newest.number}"))
+    pairs.append(("updates start from", f"generation {history.base.newest.number}"))
     lines = [table(pairs), "", _install_by(build, cluster.nodes), _signing_key(build)]
     if key := build.key.site_file():
         lines.append(f"The key of the secret store is {key}")
@@ -492,7 +492,7 @@ def _node_settings(node: Node) -> list[tuple[str, str]]:
 def _boot_source(build: Build, node: Node) -> str:
     if not build.cluster.has_os_image:
         return "its own Linux"
-    return "its seed" if node.media == "full" else _short(build.paths.boot_iso(node.arch))
+    return "its ISO" if node.media == "full" else _short(build.paths.boot_iso(node.arch))
 
 
 def _contents(build: Build, node: Node) -> list[tuple[str, ...]]:

@@ -81,8 +81,8 @@ def _read_files(
     errors = [error for errors in broken.values() for error in errors]
     has_equal_errors = len(errors) == len(files) * len(_distinct(errors))
     if misfits and not has_equal_errors:
-        remedy = "if the base's value is right for the other sites, override it in the files of these sites"
-        hint = BakeError(f"cannot use the base for these sites: {abbreviate(misfits)}", remedy=remedy)
+        remedy = "if the base file's value is right for the other sites, override it in the files of these sites"
+        hint = BakeError(f"cannot use the base file for these sites: {abbreviate(misfits)}", remedy=remedy)
         broken[misfits[-1]].append(hint)
     return builds, broken
 
@@ -91,7 +91,7 @@ def _require_base(file: Path) -> None:
     document = locations.parse(file)
     if not document.base:
         remedy = "for a site, add a line such as base: ../base.yaml. Move base and values files out of this directory"
-        raise BakeError("cannot use this file as a site: it names no base", where=document.place(), remedy=remedy)
+        raise BakeError("cannot use this file as a site: it names no base file", where=document.place(), remedy=remedy)
 
 
 def _check_arguments(first: Build, arguments: Collection[str]) -> None:
@@ -113,7 +113,7 @@ def _conflicts(builds: Sequence[Build]) -> Iterator[tuple[Build, BakeError]]:
             error = BakeError(
                 "cannot build this site with the others: all sites need base files in one directory, to share versions",
                 where=locations.parse(cluster.file).place("base"),
-                remedy="name the same base in each file of this directory, or move this site to another directory",
+                remedy="name the same base file in each file of this directory, or move this site to another directory",
             )
             yield build, error
 

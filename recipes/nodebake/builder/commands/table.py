@@ -83,7 +83,7 @@ _ROWS: Sequence[Command] = (
     Command(
         "new",
         lambda folder: print(new.create_site(Path(folder), command_line.options)),
-        "create a site: a directory of your own with a Nodebake cluster file",
+        "create a site directory, with a Nodebake cluster file",
         "Without `subnet=`, the command asks for all missing values.",
         operands={"DIR": None},
         options=[Option(setting.name, setting.placeholder, setting.help) for setting in new.SETTINGS],
@@ -131,7 +131,11 @@ _ROWS: Sequence[Command] = (
         operands={"MANIFEST": "*"},
         options=[
             _JSON,
-            Option("from", "REVISION-or-DIR", "the earlier state of the site. Default: the base generation in Git"),
+            Option(
+                "from",
+                "REVISION-or-DIR",
+                "the earlier state of the site directory. Default: the starting generation in Git",
+            ),
             Option("seed", "MANIFEST", "a file or directory with Jobs that create data before the update"),
             Option("timeout", "SECONDS", f"the limit of each wait. Default: {rehearse.TIMEOUT_S}"),
             *_SITE,
@@ -195,7 +199,9 @@ _ROWS: Sequence[Command] = (
         with_lock(lambda build: export.write_export(build, argument("base"), command_line.sites), takes_sites=True),
         "write the lock file, all downloads and Nodebake into one file, for a build host in the air gap",
         options=[
-            Option("base", "SHA256", "leave out what a site has after it has imported the export with this digest"),
+            Option(
+                "base", "SHA256", "leave out what a build host has after it has imported the export with this digest"
+            ),
             *_SITE,
             *_arguments("source", "mirror", "os"),
         ],

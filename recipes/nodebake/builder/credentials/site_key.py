@@ -93,8 +93,8 @@ class SiteKey:
         existing = next(path for path in (folder, *folder.parents) if path.exists())
         device = existing.stat().st_dev
         if folder.resolve().is_relative_to(self.site.resolve()):
-            reason = "it would be inside the site's directory"
-            remedy = "set XDG_DATA_HOME to a directory outside the site"
+            reason = "it would be inside the site directory"
+            remedy = "set XDG_DATA_HOME to a path outside the site directory"
         elif device != self.site.stat().st_dev and _is_temporary(device):
             reason = "it would be lost with this container or temporary file system"
             remedy = f"mount a directory that you keep at {folder.parent}, or set XDG_DATA_HOME to one"

@@ -841,7 +841,7 @@ def _read_record(files: PlainFiles, cluster: Cluster) -> _Record | None:
             f"this secret store belongs to the cluster {record.cluster}, but the cluster file describes {cluster.name}",
             where=files.directory,
             remedy=f"write name: {record.cluster} in the cluster file, or specify another directory with secrets=DIR\n"
-            f"  -> A copy of a site needs keys of its own. {create_new_cluster(files.directory)}",
+            f"  -> A copy of a site directory needs keys of its own. {create_new_cluster(files.directory)}",
         )
     if record.keyType != cluster.key_type:
         raise BakeError(

@@ -46,14 +46,14 @@ class Owners:
                 by_owner[owner].append(manifest)
         for file, skipped in by_file.items():
             text = (
-                f"{file}: the build leaves out exported objects that the cluster or their owners create: "
+                f"{file}: the build leaves out objects that the cluster or their owners create: "
                 f"{_titles(skipped)}. Remove them from the file"
             )
             yield BakeWarning(Kind.SKIPPED_OBJECT, text, file.name)
         for owner, orphans in by_owner.items():
             text = (
                 f"{orphans[0].where}: extraObjects lacks the {owner.kind} {owner.name}, so the cluster gets "
-                f"{_titles(orphans)} without this owner. Export the owner instead, or remove metadata.ownerReferences"
+                f"{_titles(orphans)} without this owner. Add the owner instead, or remove metadata.ownerReferences"
             )
             yield BakeWarning(Kind.MISSING_OBJECT, text, "/".join(owner))
 

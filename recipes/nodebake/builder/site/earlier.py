@@ -12,7 +12,7 @@ from nodebake.builder.site import git_log, history_file, receipts, stored_files
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError, BakeErrors, single_errors
 
-REMEDY = "name a Git revision or a complete copy of the site with from=. To rehearse only the installation, add from=."
+REMEDY = "name a Git revision or a complete site directory with from=. To rehearse only the installation, add from=."
 
 
 class Origin(NamedTuple):
@@ -115,6 +115,6 @@ def blaming(origin: Origin | None, folder: Path) -> Iterator[None]:
     except BakeError as error:
         if origin is None:
             raise
-        summary = BakeError(f"cannot build the earlier state of the site from {origin.title}", remedy=REMEDY)
+        summary = BakeError(f"cannot build the earlier state from {origin.title}", remedy=REMEDY)
         texts = [str(single).replace(f"{folder}/", f"{origin.commit[:12]}:") for single in single_errors(error)]
         raise BakeErrors([*map(BakeError, texts), summary]) from error

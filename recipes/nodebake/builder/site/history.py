@@ -72,7 +72,7 @@ def with_base(build: Build, history: History) -> History:
         raise BakeError(
             f"cannot use since={build.since}: the history has no such generation. Its last is {history.newest.number}",
             where=build.ownership.history_path,
-            remedy="use the number that nodebake status shows. If another clone has built it, run git pull",
+            remedy="use the number that nodebake status shows. If another Git clone has built it, run git pull",
         )
     return history.with_since(build.since)
 

@@ -61,7 +61,7 @@ def find(build: Build) -> Finding:
     for generation in filter(None, (receipt.generation, receipt.base)):
         if not _has(history, generation):
             problem = (
-                f"cannot use {file}: the history lacks its {generation}. If another clone has built that generation, "
+                f"cannot use {file}: the history lacks its {generation}. If another Git clone has built it, "
                 "run git pull. Otherwise see recipes/docs/git-and-ci.md"
             )
             return Finding(history, receipt, problem)
@@ -80,10 +80,10 @@ def take(build: Build) -> None:
 
 def _describe(build: Build, before: History, finding: Finding) -> str:
     if build.since is not None:
-        return f"The base is generation {build.since}: since= takes precedence over a receipt."
+        return f"The starting generation is {build.since}: since= takes precedence over a receipt."
     old = before.base.newest.number
     new = finding.history.base.newest.number
-    stays = f"The base stays generation {old}"
+    stays = f"The starting generation stays {old}"
     file = os.path.relpath(path(build))
     if finding.problem:
         return f"{stays}: {finding.problem}."
@@ -92,7 +92,8 @@ def _describe(build: Build, before: History, finding: Finding) -> str:
     if finding.history.receipt is None or finding.history == before:
         is_present = Path(file).exists()
         return f"{stays}: {file} was read before." if is_present else f"{stays}: there is no {file}."
-    change = stays if new == old else f"The base moves {'back ' if new < old else ''}from generation {old} to {new}"
+    direction = "back " if new < old else ""
+    change = stays if new == old else f"The starting generation moves {direction}from {old} to {new}"
     return f"{change}: {file} {_report(finding.history.receipt)}."
 
 

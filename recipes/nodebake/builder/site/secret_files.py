@@ -68,7 +68,7 @@ def _ignored_in_charts(build: Build, files: dict[Path, str]) -> list[BakeWarning
         is_chart_in_git = any(would_be_committed(top / "Chart.yaml", build) for top in path.parents if top in folders)
         if is_chart_in_git and _is_ignored(path.resolve(), build):
             text = (
-                f"git ignores {path}, which contains {content}, so a clone would build the chart without it. "
+                f"git ignores {path}, which contains {content}, so a Git clone would build the chart without it. "
                 "Move the secret to a valuesFile or to extraObjects, whose files the secret store keeps"
             )
             found.append(BakeWarning(Kind.SECRET_NOT_STORED, text, path.name))

@@ -31,7 +31,8 @@ def check(cluster_file: Path, accepted: Collection[str]) -> None:
     version = built_with(signed.history.facts) if signed else ""
     if version and _is_newer(version):
         raise BakeError(
-            f"cannot use this site with Nodebake {NODEBAKE_VERSION}: it was last built with Nodebake {version}",
+            f"cannot use this site directory with Nodebake {NODEBAKE_VERSION}: "
+            f"it was last built with Nodebake {version}",
             where=path,
             remedy=f"install Nodebake {version} or later. To downgrade on purpose, read "
             f"recipes/docs/upgrade-nodebake.md, and add accept={','.join(sorted({*accepted, _DOWNGRADE}))}",

@@ -44,10 +44,11 @@ class BuildHost:
         return str(self.choices.get(IMPORTED, "created") or "")
 
     def require_network(self, wanted: str) -> None:
-        """Raise BakeError if this site builds from an import. `wanted` names what would be downloaded or compiled."""
+        """Raise BakeError if the build uses an import. `wanted` names what would be downloaded or compiled."""
         if self.imported:
             raise BakeError(
-                f"cannot get {wanted}: this site downloads nothing, and has only the export of {self.imported}",
+                f"cannot get {wanted}: this site directory downloads nothing, "
+                f"and has only the export of {self.imported}",
                 where=self.choices.path,
                 remedy="check that names, versions and signedBy keys match the connected host's. For new software, "
                 "make the same change there and run doit export. Then run doit import here. If only the download "

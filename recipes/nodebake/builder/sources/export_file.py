@@ -120,7 +120,7 @@ def unpack(file: IO[bytes], manifest: Manifest, host: BuildHost) -> None:
                     for remaining in range(size, 0, -filecopy.CHUNK):
                         out.write(file.read(min(remaining, filecopy.CHUNK)))
                 if hash_file(copy) != sha256:
-                    problem = f"cannot import {name}: it differs from the export's manifest"
+                    problem = f"cannot import {name}: it differs from the export's list of files"
                     raise BakeError(problem, where=file.name, remedy=_COPY_AGAIN)
                 if name.startswith(DOWNLOADS) and host.cache.find(sha256) is None:
                     host.cache.add(copy, sha256)

@@ -98,7 +98,7 @@ class Kind(StrEnum):
         "secret-not-stored",
         Group.STOP,
         "file name",
-        "git ignores a file with a secret in a chart's directory, so a clone would build the chart without it",
+        "git ignores a file with a secret in a chart's directory, so a Git clone would build the chart without it",
     )
     MULTUS_TOKEN = (
         "multus-token",
@@ -231,8 +231,8 @@ class Kind(StrEnum):
         "skipped-object",
         Group.OBJECTS,
         "file name or object",
-        "[an export](cluster-file.md#exported-objects) has objects that the cluster creates itself, or a later copy "
-        "replaces an object",
+        "[the output of `kubectl get`](cluster-file.md#objects-from-another-cluster) has objects that the cluster "
+        "creates itself, or a later copy replaces an object",
     )
     REJECTED = (
         "rejected",

@@ -83,7 +83,7 @@ def read_manifest(file: IO[bytes]) -> bytes:
                 if file.read(len(padding(size))) == padding(size):
                     return signed
                 break
-    raise BadPartError("the file", "it has no manifest, so it is damaged or not from Nodebake")
+    raise BadPartError("the file", "it has no signed manifest, so it is damaged or not from Nodebake")
 
 
 class Archive:

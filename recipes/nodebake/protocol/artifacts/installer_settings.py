@@ -120,4 +120,6 @@ class Settings(NamedTuple):
         return SETTINGS.parse(text)
 
 
-SETTINGS = Reader(Settings, "the installer's settings in the seed", "use a seed and a boot.iso of the same build")
+SETTINGS = Reader(
+    Settings, "the installer's settings in the ISO", "use a machine's ISO and a boot.iso of the same build"
+)

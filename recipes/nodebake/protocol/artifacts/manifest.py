@@ -96,7 +96,7 @@ class Manifest(NamedTuple):
             lines += [f"# size {part.size}", f"{part.digest}  {part.name}"]
         text = "\n".join(lines) + "\n"
         if text.count("\n") != len(lines):
-            raise ValueError("a value in a manifest has a line break")
+            raise ValueError("a value in a signed manifest has a line break")
         return text.encode()
 
     def signed(self, public_key: bytes, sign: Callable[[bytes], bytes]) -> bytes:
@@ -203,4 +203,4 @@ def _on_one_line(pem: bytes) -> bytes:
 
 
 def _refusal(code: ExitCode, reason: str, remedy: str) -> InstallError:
-    return InstallError(code, f"cannot accept the manifest: {reason}", remedy)
+    return InstallError(code, f"cannot accept the signed manifest: {reason}", remedy)

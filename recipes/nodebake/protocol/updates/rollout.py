@@ -455,7 +455,7 @@ class MachineReport:
         restarts_nothing: Whether the activation only replaces files, and none with settings of the host.
         needs_reboot: Whether the activation restarts the whole machine.
         is_optional: Whether the activation only brings the credentials of a withdrawn update.
-        overwrites_way_back: Whether the activation overwrites the slot with the system of ClusterTarget.way_back.
+        overwrites_way_back: Whether the activation overwrites the slot with the system of ClusterTarget.rollback_build.
         is_downloading: Whether the machine has recently received a new part of the update.
         loosened: What the API server may permit again after a rollback, or "".
     """

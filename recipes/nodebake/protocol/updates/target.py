@@ -97,7 +97,7 @@ class ClusterTarget:
         return self.build if self.is_finished or self.is_proven else self.previous
 
     @property
-    def way_back(self) -> Build | None:
+    def rollback_build(self) -> Build | None:
         """The destination of `nodebake update rollback`. A second rollback repeats the first."""
         return self.build if self.is_rollback else self.previous
 
@@ -118,7 +118,7 @@ class ClusterTarget:
 
         Args:
             now: Seconds since 1970.
-            is_stable: Whether this target's workloads are stable. Otherwise the way back stays, if it still exists.
+            is_stable: Whether this target's workloads are stable. Otherwise the rollback generation, if any, stays.
         """
         sequence = max(self.sequence + 1, int(now))  # the clock exceeds plans that only offline machines remember
         proposed = ClusterTarget(build, build, self.last_finished, sequence, self.etcd_cluster)
@@ -126,10 +126,10 @@ class ClusterTarget:
             return replace(proposed, confirmed=self.confirmed, previous=None, is_proven=True)
         if build.generation.digest == self.build.generation.digest:
             return replace(proposed, previous=self.previous, is_proven=self.is_finished or self.is_proven)
-        has_way_back = self.previous and versions.minor(self.previous.kubernetes) == versions.minor(
+        can_roll_back = self.previous and versions.minor(self.previous.kubernetes) == versions.minor(
             self.build.kubernetes
         )
-        return replace(proposed, previous=self.previous) if has_way_back and not is_stable else proposed
+        return replace(proposed, previous=self.previous) if can_roll_back and not is_stable else proposed
 
     def found_in(self, etcd_cluster: str) -> ClusterTarget:
         """Return the target after a control plane has reached the etcd cluster with this ID."""
@@ -141,7 +141,7 @@ class ClusterTarget:
         return json.dumps(asdict(self))
 
 
-TARGET = Reader(ClusterTarget, "the target that a control plane has sent", CHECK_VERSIONS)
+TARGET = Reader(ClusterTarget, "the target generation that a control plane has sent", CHECK_VERSIONS)
 
 
 def latest(copies: Iterable[ClusterTarget | None]) -> ClusterTarget | None:

@@ -170,7 +170,7 @@ class UpdateRound:
 
 ROUND = Reader(
     UpdateRound,
-    "the manifest of the update bundle",
+    "the signed manifest of the update bundle",
     "Build the bundle with the cluster's release of Nodebake, or with the next release",
     required=("payloads", "operating_systems", "earlier_rounds", "base", "served", "blob_files"),
 )

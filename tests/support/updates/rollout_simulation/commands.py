@@ -47,13 +47,13 @@ class Plan:
         if target := self.offer.target:
             if target.is_rollback:
                 cluster.note("second rollback" if cluster.etcd.target.is_rollback else "rollback")
-                invariants.check_way_back(cluster, target)
+                invariants.check_rollback_generation(cluster, target)
             cluster.expected.confirm(cluster.media.of(target.build), is_stable=self.is_stable)
             if cluster.expected.unstable:
                 cluster.note("unstable generation")
-            invariants.check_way_back(cluster, target)
+            invariants.check_rollback_generation(cluster, target)
             cluster.raise_head(cluster.media.of(target.confirmed))
-            for entry, build in ((PREVIOUS, target.way_back), (STARTED, target.confirmed)):
+            for entry, build in ((PREVIOUS, target.rollback_build), (STARTED, target.confirmed)):
                 if build and build.bundle and _available(cluster, build).bundle:
                     cluster.entries[entry] = cluster.media.of(build)
         if stored.absent:
@@ -84,9 +84,9 @@ def update(cluster: Cluster, bundle: Edition, absent: Sequence[str] = ()) -> Pla
 
 def roll_back(cluster: Cluster, absent: Sequence[str] = ()) -> Plan:
     current = cluster.etcd.target
-    if current.way_back is None:
+    if current.rollback_build is None:
         raise UpdateError("cannot roll back: the cluster has had no other target")
-    return _propose(cluster, current.moved_to(current.way_back, cluster.now), absent, max_rounds=1)
+    return _propose(cluster, current.moved_to(current.rollback_build, cluster.now), absent, max_rounds=1)
 
 
 def reapply(cluster: Cluster, absent: Sequence[str] = ()) -> Plan:

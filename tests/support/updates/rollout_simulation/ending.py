@@ -38,8 +38,8 @@ def _end(cluster: Cluster) -> None:
     _return_to_service(cluster)
     target = cluster.etcd.target
     is_broken = cluster.expected.wanted.is_broken or _broken_servers(cluster)
-    if target.way_back and (is_broken or cluster.random.random() < 0.4):
-        is_reached = _reach(cluster, cluster.media.of(target.way_back), commands.roll_back)
+    if target.rollback_build and (is_broken or cluster.random.random() < 0.4):
+        is_reached = _reach(cluster, cluster.media.of(target.rollback_build), commands.roll_back)
     else:
         is_reached = cluster.random.random() < 0.5 and _reach(cluster, cluster.expected.wanted, _reapply)
     if not is_reached or cluster.random.random() < 0.2:
@@ -172,7 +172,7 @@ def _lacks_files(cluster: Cluster, machine: Machine) -> bool:
         return False
     cluster.note("needs its ISO", machine.name)
     systems = {build.os for build in cluster.expected.plans}
-    assert machine.touched_at or len(systems) > 2, f"{machine.name} has lost its way back"
+    assert machine.touched_at or len(systems) > 2, f"{machine.name} has lost its rollback generation"
     return True
 
 

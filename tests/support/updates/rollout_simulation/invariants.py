@@ -20,9 +20,11 @@ def check_target(cluster: Cluster) -> None:
     assert target.confirmed.number == expected.newest.number, "the target's credentials go back"
 
 
-def check_way_back(cluster: Cluster, target: ClusterTarget) -> None:
-    way_back = [target.way_back.number] if target.way_back else []
-    assert way_back == [build.number for build in cluster.expected.good[-1:]], "a rollback misses the last good build"
+def check_rollback_generation(cluster: Cluster, target: ClusterTarget) -> None:
+    rollback_generation = [target.rollback_build.number] if target.rollback_build else []
+    assert rollback_generation == [build.number for build in cluster.expected.good[-1:]], (
+        "a rollback misses the last good build"
+    )
 
 
 def check_deployment(cluster: Cluster, build: Edition) -> None:

@@ -24,7 +24,7 @@ class Disk:
         highest: The newest node files that the machine has had, also in an activation that has failed.
         os: The running slot, or "" if the machine has its own Linux.
         previous: The destination of `nodebake rollback`.
-        way_back: The software with which the machine last left a target.
+        rollback_generation: The software with which the machine last left a target.
         finished: The last generation that was finished while this control plane had it.
     """
 
@@ -34,7 +34,7 @@ class Disk:
     os: str
     other_slot: str = ""
     previous: Edition | None = None
-    way_back: Edition | None = None
+    rollback_build: Edition | None = None
     finished: Edition | None = None
     held_under: int | None = None
     is_emulating: bool = False
@@ -98,7 +98,7 @@ class Machine:
             software=disk.software.as_software,
             credentials=disk.credentials.digest,
             last=disk.last,
-            kept=[edition.as_software for edition in (disk.way_back, disk.previous) if edition],
+            kept=[edition.as_software for edition in (disk.rollback_build, disk.previous) if edition],
             highest_generation=disk.highest.number,
             has_reverted=disk.credentials.number < disk.highest.number,
             held_under=disk.held_under,
@@ -140,7 +140,7 @@ class Machine:
             disk = replace(disk, previous=disk.software)
         builds = (disk.target.build, disk.target.previous) if disk.target else (disk.software.as_build,)
         if not goes_back and any(build and disk.software.number <= build.number < software.number for build in builds):
-            disk = replace(disk, way_back=disk.software)
+            disk = replace(disk, rollback_build=disk.software)
         if credentials.number > disk.highest.number:
             disk = replace(disk, highest=credentials)
         is_emulating = disk.is_emulating and software.kubernetes == disk.software.kubernetes

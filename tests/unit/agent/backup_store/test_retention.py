@@ -1,11 +1,11 @@
-"""Decide which copies of claims, and which moments of namespaces, stay."""
+"""Decide which copies of claims, and which restore points of namespaces, stay."""
 
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from unittest.mock import Mock
 
-from nodebake.agent.backup_store.index import Entry, Moment
+from nodebake.agent.backup_store.index import Entry, RestorePoint
 from nodebake.agent.backup_store.repository import Copy, Key, last_good
 from nodebake.agent.backup_store.retention import expired, remaining
 from nodebake.protocol.backups.claims import Kind
@@ -16,14 +16,14 @@ FIRST = Copy("first", "shop/data", START, 1, Kind.APPLICATION, "", False, None, 
 MONTHS = 4 * 100  # copies
 
 
-def after(count: int, *earlier: Copy, way_back: int = 0, hours: float = 6, **changes: Any) -> list[Copy]:
+def after(count: int, *earlier: Copy, rollback_generation: int = 0, hours: float = 6, **changes: Any) -> list[Copy]:
     """Return what remains after more copies, with the retention applied after every fourth."""
     copies = list(earlier)
     for number in range(1, count + 1):
         now = START + timedelta(hours=hours * number)
         copies.append(replace(FIRST, snapshot=str(number), time=now, **changes))
         if number % 4 == 0:
-            deleted = expired(copies, way_back, now)
+            deleted = expired(copies, rollback_generation, now)
             copies = [copy for copy in copies if copy not in deleted]
     return copies
 
@@ -62,7 +62,7 @@ def test_the_copies_of_a_retired_key_stay() -> None:
 
 def test_copies_from_before_an_update_stay_while_it_can_be_rolled_back() -> None:
     before = replace(FIRST, before=5)
-    assert [before in after(MONTHS, before, way_back=number) for number in (0, 4, 5)] == [True, True, False]
+    assert [before in after(MONTHS, before, rollback_generation=number) for number in (0, 4, 5)] == [True, True, False]
 
 
 def test_recreating_a_claim_keeps_a_bounded_number_of_copies() -> None:
@@ -70,32 +70,34 @@ def test_recreating_a_claim_keeps_a_bounded_number_of_copies() -> None:
     assert expired(copies, 0, START + timedelta(days=3)) == copies[:-8]
 
 
-def history(*claims_by_day: str) -> tuple[list[Moment], list[Copy], datetime]:
-    """Return daily moments and their copies. Each letter of a day is a claim."""
-    moments = []
+def history(*claims_by_day: str) -> tuple[list[RestorePoint], list[Copy], datetime]:
+    """Return daily restore points and their copies. Each letter of a day is a claim."""
+    points = []
     copies = []
     for run, names in enumerate(claims_by_day):
         time = START + timedelta(days=run)
         entries = [Entry(f"shop/{name}", name, "", "", time.timestamp(), Mock()) for name in names]
-        moments.append(Moment(run, "shop", time.timestamp(), objects=f"file {run}", entries=entries, is_whole=True))
+        points.append(
+            RestorePoint(run, "shop", time.timestamp(), objects=f"file {run}", entries=entries, is_whole=True)
+        )
         copies += [replace(FIRST, name=entry.claim, uid=entry.uid, time=time, run=run) for entry in entries]
-    return moments, copies, START + timedelta(days=len(moments))
+    return points, copies, START + timedelta(days=len(points))
 
 
 def test_a_deleted_claim_keeps_its_copy_and_its_objects_but_not_its_neighbours() -> None:
-    moments, copies, now = history("ab", *["b"] * 100)
-    first, *others = remaining(moments, copies, 0, now)
+    points, copies, now = history("ab", *["b"] * 100)
+    first, *others = remaining(points, copies, 0, now)
     assert ([entry.claim for entry in first.entries], first.objects, first.is_whole) == (["shop/a"], "file 0", False)
-    assert len(others) < 16 and others[-8:] == moments[-8:]
+    assert len(others) < 16 and others[-8:] == points[-8:]
 
 
 def test_a_namespace_without_claims_keeps_its_objects_by_the_same_rules() -> None:
-    moments, copies, now = history(*[""] * 100)
-    kept = remaining(moments, copies, 0, now)
-    assert kept[-8:] == moments[-8:] and 42 < (now.timestamp() - kept[0].time) / 86400 < 57
+    points, copies, now = history(*[""] * 100)
+    kept = remaining(points, copies, 0, now)
+    assert kept[-8:] == points[-8:] and 42 < (now.timestamp() - kept[0].time) / 86400 < 57
 
 
-def test_incomplete_moments_never_displace_the_last_whole_one() -> None:
-    moments, copies, now = history("ab", *["b"] * 100)
-    moments[1:] = [replace(moment, is_whole=False) for moment in moments[1:]]
-    assert remaining(moments, copies, 0, now)[0] == moments[0]
+def test_incomplete_restore_points_never_displace_the_last_whole_one() -> None:
+    points, copies, now = history("ab", *["b"] * 100)
+    points[1:] = [replace(point, is_whole=False) for point in points[1:]]
+    assert remaining(points, copies, 0, now)[0] == points[0]

@@ -105,7 +105,7 @@ def test_a_healthy_machine_that_is_not_at_the_target_is_named(
     cluster.positions["worker-9"] = (position, "the reason")
     assert cluster_status.show(as_json=False) == exit_code
     output = capsys.readouterr().out
-    assert "worker-9: not at the target: the reason" in output and "All machines are healthy" not in output
+    assert "worker-9: not at the target generation: the reason" in output and "All machines are healthy" not in output
     assert output.endswith("doit update since=2\n")
 
 

@@ -66,7 +66,7 @@ def test_a_later_user_of_the_watchdog_does_not_revive_the_trial(tmp_path: Path) 
     assert not slots.is_on_trial(system)
 
 
-def test_the_way_back_is_shown_before_a_kernel_can_hang() -> None:
+def test_the_rollback_generation_is_shown_before_a_kernel_can_hang() -> None:
     assert GRUB.index("A reset returns to the old system") < GRUB.index("start_slot $trial")
 
 

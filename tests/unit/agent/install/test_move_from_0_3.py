@@ -87,7 +87,7 @@ def test_a_moved_machine_keeps_its_history_and_cannot_go_back(old: Machine, caps
 
 
 @pytest.mark.parametrize("plans", ["", "2 3", "2 3?", "2 3 2"])
-def test_no_plan_makes_a_generation_of_0_3_the_way_back(old: Machine, plans: str) -> None:
+def test_no_plan_makes_a_generation_of_0_3_the_rollback_generation(old: Machine, plans: str) -> None:
     unmoved = replace(target_after(plans), etcd_cluster="etcd", keys_begun=3)
     old.write(OLD_TARGET, unmoved.to_json())
     old.install(artifact(old, "d", MOVED))
@@ -96,7 +96,7 @@ def test_no_plan_makes_a_generation_of_0_3_the_way_back(old: Machine, plans: str
 
     assert target and target.build == unmoved.build._replace(bundle="")
     assert (target.etcd_cluster, target.keys_begun) == ("etcd", 3)
-    assert target.way_back is None and target.moved_to(build(4), 0).way_back is None
+    assert target.rollback_build is None and target.moved_to(build(4), 0).rollback_build is None
 
 
 def test_a_dry_run_converts_nothing(old: Machine) -> None:
@@ -175,7 +175,7 @@ def test_the_target_from_a_moved_control_plane_does_not_stop_the_next_one(old: M
     move_from_0_3.check(old.system, as_control_plane(old))
 
 
-def test_a_move_that_is_repeated_right_after_its_commit_has_no_way_back(
+def test_a_move_that_is_repeated_right_after_its_commit_has_no_rollback_generation(
     old: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch, suppress(Killed):

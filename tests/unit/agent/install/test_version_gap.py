@@ -113,7 +113,7 @@ def test_only_a_rollback_to_0_5_removes_the_limits_of_claims(
 
 
 @pytest.mark.parametrize(("is_finished", "is_stable"), [(True, True), (True, False), (False, True)])
-def test_the_way_back_must_not_lead_to_0_4(machine: Machine, is_finished: bool, is_stable: bool) -> None:
+def test_the_rollback_generation_must_not_lead_to_0_4(machine: Machine, is_finished: bool, is_stable: bool) -> None:
     install(machine, "0.4.0", FIRST)
     target = replace(INSTALLED.moved_to(Build(REKEYED.generation), 0), is_finished=is_finished)
     generations.remember_target(machine.system, target)

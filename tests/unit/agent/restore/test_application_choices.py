@@ -8,10 +8,10 @@ import pytest
 
 from nodebake.agent.backup import choice
 from nodebake.agent.backup.namespace_restores import Progress
-from nodebake.agent.backup_store.index import Instant, Moment
+from nodebake.agent.backup_store.index import Instant, RestorePoint
 from nodebake.agent.backup_store.objects import Objects, State
 from nodebake.agent.controller.inventory import title
-from nodebake.agent.restore.application import data, main, moments, plan, pods, postgres, work
+from nodebake.agent.restore.application import data, main, plan, pods, postgres, restore_points, work
 from nodebake.protocol.errors import AgentError
 
 SECRET = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "db", "namespace": "shop"}}
@@ -29,9 +29,10 @@ def copy_of(uid, run, continues="", *, is_empty=False):
 
 
 def choices(monkeypatch, text):
-    """Return the numbers of the offered moments. Each word is a moment, the oldest first.
+    """Return the numbers of the offered restore points. Each word is a restore point, the oldest first.
 
-    In "a- b! c? d<a!", a's moment lacks the Secret, b is empty, c has no volume, and d continues a, but is empty.
+    In "a- b! c? d<a!", a's restore point lacks the Secret, b is empty, and c has no volume.
+    d continues a, but is empty.
     """
     saved, copies, stored = [], [], {}
     for run, word in enumerate(text.split(), 1):
@@ -41,10 +42,10 @@ def choices(monkeypatch, text):
             claim["spec"]["volumeName"] = uid
             copies.append(copy_of(uid, run, continues, is_empty="!" in word))
         stored[str(run)] = Objects([claim] if "-" in word else [claim, SECRET])
-        saved.append(Moment(run, "shop", 0, objects=str(run), is_whole=True))
-    monkeypatch.setattr(moments.catalog, "listed_copies", lambda *_: copies)
-    monkeypatch.setattr(moments.objects, "load", lambda _, name: stored[name])
-    history = moments.History(Mock(index=Mock(moments=saved)), "shop")
+        saved.append(RestorePoint(run, "shop", 0, objects=str(run), is_whole=True))
+    monkeypatch.setattr(restore_points.catalog, "listed_copies", lambda *_: copies)
+    monkeypatch.setattr(restore_points.objects, "load", lambda _, name: stored[name])
+    history = restore_points.History(Mock(index=Mock(moments=saved)), "shop")
     newest = history.newest()
     return [int(line.rpartition("--copy ")[2]) for line in history.choices(newest, *newest.claims, {title(SECRET)})]
 
@@ -62,7 +63,9 @@ def choices(monkeypatch, text):
         ("a a- b", [3, 1]),  # the claim has outlived `helm uninstall`
     ],
 )
-def test_a_new_claim_does_not_hide_the_moment_with_the_earlier_claim_and_its_secret(monkeypatch, history, offered):
+def test_a_new_claim_does_not_hide_the_restore_point_with_the_earlier_claim_and_its_secret(
+    monkeypatch, history, offered
+):
     assert choices(monkeypatch, history) == offered
 
 
@@ -70,7 +73,7 @@ def test_a_new_claim_does_not_hide_the_moment_with_the_earlier_claim_and_its_sec
     ("filled", "restored", "is_refused"),
     [({}, "", False), ({}, "deleted-1", False), ({}, "a1b2c3d4", True), ({"shop/log": "uid"}, "", True)],
 )
-def test_a_repetition_does_not_mix_the_moment_with_newer_data(monkeypatch, filled, restored, is_refused):
+def test_a_repetition_does_not_mix_the_restore_point_with_newer_data(monkeypatch, filled, restored, is_refused):
     monkeypatch.setattr(plan.downtime, "unfinished", lambda _: {"shop/db": "a command"})
     monkeypatch.setattr(plan, "get_object", Mock())
     monkeypatch.setattr(plan.restore, "inspect", lambda *_: Mock(restored=restored))
@@ -79,11 +82,11 @@ def test_a_repetition_does_not_mix_the_moment_with_newer_data(monkeypatch, fille
         plan._require_same_time(Mock(), begun, plan.Options("shop", keeps_data=True))
 
 
-def test_the_plan_names_a_newer_copy_than_that_of_the_moment(monkeypatch):
+def test_the_plan_names_a_newer_copy_than_that_of_the_restore_point(monkeypatch):
     copies = [copy_of("a", run) for run in (1, 2)]
     monkeypatch.setattr(data, "get_object", lambda *_: {})
     for copy, has_newer in zip(copies, (True, False), strict=True):
-        saved = moments.Saved(Moment(copy.run, "shop", 0), {}, (), {"shop/db": copy})
+        saved = restore_points.Saved(RestorePoint(copy.run, "shop", 0), {}, (), {"shop/db": copy})
         claim = data._Claim(Mock(), saved, claim_of("a"), copies, Progress("target", copy.run), ())
         assert claim._with_copy(data.Step({}), choice.Remains()).has_newer == has_newer
 
@@ -123,13 +126,13 @@ def test_cancel_releases_the_claims_of_a_restore_whose_record_is_gone(monkeypatc
 @pytest.mark.parametrize("hours", [47, 49])
 def test_only_the_operator_goes_back_more_than_two_days(monkeypatch, hours):
     stored = {"whole": Objects([SECRET]), "damaged": Objects([])}
-    saved = [Moment(1, "shop", 0, objects="whole", is_whole=True)]
-    saved.append(Moment(2, "shop", hours * 3600, objects="damaged", is_whole=True))
-    monkeypatch.setattr(moments.catalog, "listed_copies", lambda *_: [])
-    monkeypatch.setattr(moments.objects, "load", lambda _, name: stored[name])
-    history = moments.History(Mock(index=Mock(moments=saved)), "shop")
+    saved = [RestorePoint(1, "shop", 0, objects="whole", is_whole=True)]
+    saved.append(RestorePoint(2, "shop", hours * 3600, objects="damaged", is_whole=True))
+    monkeypatch.setattr(restore_points.catalog, "listed_copies", lambda *_: [])
+    monkeypatch.setattr(restore_points.objects, "load", lambda _, name: stored[name])
+    history = restore_points.History(Mock(index=Mock(moments=saved)), "shop")
     with pytest.raises(AgentError, match="add: --copy 1") if hours > 48 else nullcontext():
-        assert history.newest_usable({title(SECRET)})[0].moment.run == 1
+        assert history.newest_usable({title(SECRET)})[0].point.run == 1
 
 
 @pytest.mark.parametrize(
@@ -139,10 +142,10 @@ def test_only_the_loss_of_a_lasting_workload_makes_a_restore_go_back(monkeypatch
     spec = {"containers": []} if kind == "Pod" else {"template": {"spec": {"containers": []}}}
     workload = {"apiVersion": version, "kind": kind, "metadata": {"name": "writer", "namespace": "shop"}, "spec": spec}
     stored = {"1": Objects([SECRET, workload]), "2": Objects([SECRET])}
-    saved = [Moment(number, "shop", 0, objects=str(number), is_whole=True) for number in (1, 2)]
-    monkeypatch.setattr(moments.catalog, "listed_copies", lambda *_: [])
-    monkeypatch.setattr(moments.objects, "load", lambda _, name: stored[name])
-    assert moments.History(Mock(index=Mock(moments=saved)), "shop").newest_usable(())[0].moment.run == run
+    saved = [RestorePoint(number, "shop", 0, objects=str(number), is_whole=True) for number in (1, 2)]
+    monkeypatch.setattr(restore_points.catalog, "listed_copies", lambda *_: [])
+    monkeypatch.setattr(restore_points.objects, "load", lambda _, name: stored[name])
+    assert restore_points.History(Mock(index=Mock(moments=saved)), "shop").newest_usable(())[0].point.run == run
 
 
 @pytest.mark.parametrize(("owner", "ready", "count"), [("Cluster", "False", 1), ("Cluster", "True", 0), ("Job", "", 0)])
@@ -157,9 +160,9 @@ def test_the_pod_of_an_operator_counts_if_it_has_a_restored_claim(owner, ready, 
 
 
 @pytest.mark.parametrize("answer", ["y", ""])
-def test_a_moment_with_a_retired_key_needs_more_than_yes(monkeypatch, answer):
+def test_a_restore_point_with_a_retired_key_needs_more_than_yes(monkeypatch, answer):
     monkeypatch.setattr("sys.stdin", io.StringIO(answer))
-    saved = moments.Saved(Moment(1, "shop", 0), {}, (), {}, has_retired_key=True)
+    saved = restore_points.Saved(RestorePoint(1, "shop", 0), {}, (), {}, has_retired_key=True)
     monkeypatch.setattr(choice, "require_no_update", Mock())
     with nullcontext() if answer else pytest.raises(AgentError, match="retired key"):
         main._confirm(Mock(), Mock(saved=saved, steps=[], changes=Mock(doubtful=[])), yes=True)
@@ -192,7 +195,7 @@ def test_kept_data_needs_no_clone_without_a_peer_or_an_operator(monkeypatch, oth
     operator = {"apiVersion": "example.com/v1", "kind": "Database", "metadata": {"name": "db", "uid": "operator"}}
     items = {"db": claim, "PersistentVolume a": volume}
     items |= {name: {"claim": claim_of("b"), "operator": operator}[name] for name in others}
-    saved = moments.Saved(Moment(1, "shop", 0), items, (), {}, states={"operator": State(claims=["db"])})
+    saved = restore_points.Saved(RestorePoint(1, "shop", 0), items, (), {}, states={"operator": State(claims=["db"])})
     monkeypatch.setattr(data, "get_object", lambda *_: {})
     monkeypatch.setattr(data, "LocalVolume", Mock())
     monkeypatch.setattr(data._Claim, "_facts", choice.Remains(deleted="deleted-20200101T120000Z-a"))
@@ -217,7 +220,7 @@ def test_a_dead_node_does_not_keep_the_other_instances_from_getting_a_primary(mo
 def test_a_resource_gets_its_saved_dependents_back_before_its_pods_are_counted(monkeypatch):
     owner = {"apiVersion": "example.com/v1", "kind": "Database", "metadata": {"name": "db", "uid": "a"}}
     changes = Mock(items=[owner], of_stage=lambda stage: [owner] * (stage == work.Stage.WORKLOADS))
-    saved = moments.Saved(Moment(1, "shop", 0), {}, (), {}, states={"a": State(has_pods=True)})
+    saved = restore_points.Saved(RestorePoint(1, "shop", 0), {}, (), {}, states={"a": State(has_pods=True)})
     for name in ("writer", "namespace_restores", "ServerSideApply"):
         monkeypatch.setattr(work, name, Mock())
     monkeypatch.setattr(work, "_READY_S", 0)
@@ -225,7 +228,7 @@ def test_a_resource_gets_its_saved_dependents_back_before_its_pods_are_counted(m
     work.Work(Mock(items=lambda _: []), Mock(saved=saved, changes=changes, steps=[])).finish()
 
 
-def test_the_list_says_which_moments_are_from_one_instant():
-    saved = [Moment(1, "shop", 0, objects="a", entries=[Mock(), Mock()], instant=instant) for instant in Instant]
-    [table] = moments.listing(Mock(moments=saved))
+def test_the_list_says_which_restore_points_are_from_one_instant():
+    saved = [RestorePoint(1, "shop", 0, objects="a", entries=[Mock(), Mock()], instant=instant) for instant in Instant]
+    [table] = restore_points.listing(Mock(moments=saved))
     assert ["not one instant" in line for line in table.splitlines()[1:]] == [False, True, True, True]

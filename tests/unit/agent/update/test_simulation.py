@@ -159,11 +159,15 @@ FAULTS = {
     "missed revocation": Fault(convergence, "decide", ignore_withdrawn_credentials, "has missed a revocation"),
     "old credentials": Fault(convergence, "decide", roll_back_credentials, "credentials go back"),
     "change by hand": Fault(convergence, "decide", deciding_with(held_under=None), "undone without a new plan"),
-    "founders' files": Fault(convergence, "decide", deciding_with(kept=()), "has lost its way back"),
+    "founders' files": Fault(convergence, "decide", deciding_with(kept=()), "has lost its rollback generation"),
     "newer ISO": Fault(convergence, "decide", deciding_with(highest_generation=0), "no way leads"),
     "broken network": Fault(scheduler, "_without_failed_credentials", lambda _, seen: seen, "no way leads"),
-    "unfinished way back": Fault(ClusterTarget, "last_finished", property(lambda self: self.build), "rollback misses"),
-    "unstable way back": Fault(ClusterTarget, "moved_to", lambda *plan, **_: MOVED_TO(*plan), "rollback misses", [298]),
+    "unfinished rollback generation": Fault(
+        ClusterTarget, "last_finished", property(lambda self: self.build), "rollback misses"
+    ),
+    "unstable rollback generation": Fault(
+        ClusterTarget, "moved_to", lambda *plan, **_: MOVED_TO(*plan), "rollback misses", [298]
+    ),
     "withdrawn update": Fault(
         convergence,
         "without_a_turn",

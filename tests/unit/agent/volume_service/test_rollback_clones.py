@@ -69,12 +69,12 @@ class Node:
         set_aside.remember(self.system, path)
         return path
 
-    def take(self, *volumes, read=None, way_back=1):
+    def take(self, *volumes, read=None, rollback_generation=1):
         """Return the clones, and the readings if there is a reader."""
         views = [
             consistent_read.Volume(Path(path).name, Directory(self.system, path), "", False, 0) for path in volumes
         ]
-        kept_clones = RollbackClones(self.system, way_back, {view.name: view.directory for view in views})
+        kept_clones = RollbackClones(self.system, rollback_generation, {view.name: view.directory for view in views})
         if read is None:
             consistent_read.keep_all(self.system, views, cloning.Pauses(20), kept_clones)
             return [kept_clones.results[view.name] for view in views]
@@ -162,7 +162,7 @@ def test_one_pause_serves_the_clones_and_the_copies_of_a_pod(any_node, caplog):
         assert {file.name: file.read_bytes() for file in node.data(path, result).iterdir()} == read[Path(path).name]
     first, second = (int(read[Path(volumes[0]).name][name]) for name in ("first", "second"))
     assert first - second in (0, 1)
-    assert {(entry.way_back, entry.copy) for entry in set_aside.scan(node.system)} == {(1, "0123abcd")}
+    assert {(entry.rollback_generation, entry.copy) for entry in set_aside.scan(node.system)} == {(1, "0123abcd")}
 
 
 def test_a_quiet_volume_is_cloned_without_a_pause(node, monkeypatch, caplog):
@@ -283,10 +283,10 @@ def test_a_clone_that_the_target_has_makes_room_for_the_next_copy(node):
     path = node.volume(megabytes=12)
     [earlier], _ = node.take(path, read=lambda _: SNAPSHOT)
     node.leave_free(20)
-    [error], _ = node.take(path, read=lambda _: "f" * 64, way_back=2)
+    [error], _ = node.take(path, read=lambda _: "f" * 64, rollback_generation=2)
     assert isinstance(error, AgentError) and node.names() == {earlier.name}
     node.copies["0123abcd"] = ""
-    [later], _ = node.take(path, read=lambda _: "f" * 64, way_back=2)
+    [later], _ = node.take(path, read=lambda _: "f" * 64, rollback_generation=2)
     assert node.names() == {later.name}
 
 
@@ -335,7 +335,7 @@ def test_the_output_of_a_command_returns_to_its_directory(node, has_target):
     result = node.take_output(path, chunks, "pg/in, here", store)
     assert stored == (chunks if has_target else [])
     [entry] = set_aside.scan(node.system)
-    assert (entry.way_back, entry.copy) == (1, "0123abcd" if has_target else "")
+    assert (entry.rollback_generation, entry.copy) == (1, "0123abcd" if has_target else "")
     node.restore(path, result)
     assert (data / "table").read_bytes() == b"old" * MIB and data.stat().st_uid == 999
     assert node.system.path(f"{path}/rows").exists()

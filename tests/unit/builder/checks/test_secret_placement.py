@@ -284,7 +284,7 @@ def test_each_secret_is_found_in_any_encoding(ha: BuildHost, where: str) -> None
         "kubernetes CA key": secrets.authorities["kubernetes"].key_pem,
         "etcd CA key": secrets.authorities["etcd"].key_pem,
         "front-proxy CA key": secrets.authorities["front-proxy"].key_pem,
-        "signing key of manifests": secrets.signing.private_pem,
+        "signing key of artifacts": secrets.signing.private_pem,
         "service account key": secrets.service_account.private_pem,
         "encryption key for Secrets": base64.b64encode(secrets.encryption_keys[1]),
         "seed of serial numbers": base64.b64encode(secrets.serial_seed),
@@ -342,7 +342,7 @@ def test_secrets_in_the_documents_of_a_seed_are_found(ha: BuildHost) -> None:
     ha.audit.seed(documents, worker)
     secret = ha.secrets.tokens["worker-1"].bearer.encode()
     with pytest.raises(
-        BakeErrors, match="worker-1's seed:/user-data: this file must not contain the bootstrap token of worker-1"
+        BakeErrors, match="worker-1's ISO:/user-data: this file must not contain the bootstrap token of worker-1"
     ):
         ha.audit.seed({**documents, "user-data": documents["user-data"] + b"# " + secret}, worker)
 

@@ -13,7 +13,7 @@ from nodebake.builder.clusterfile.fields import Malformed
         ("rd.break", "root shell"),
         ("rd.systemd.break=pre-mount", "root shell"),
         ("systemd.debug-shell=ttyS0", "root shell"),
-        ("cloud-init=disabled", "the seed"),
+        ("cloud-init=disabled", "the ISO"),
         ("modprobe.blacklist=nouveau,dm-crypt", "turns off"),
         ("module_blacklist=xfs", "turns off"),
         ("apparmor=0", "turns off"),

@@ -154,7 +154,7 @@ def test_a_file_that_changes_after_its_verification_is_refused(outside: Build, i
     with Path(path).open("rb") as file:
         manifest = export_file.verify(file, digest, inside.host)
         Path(path).write_bytes(Path(path).read_bytes().replace(b"foreign", b"hostile"))
-        with pytest.raises(BakeError, match="differs from the export's manifest"):
+        with pytest.raises(BakeError, match="differs from the export's list of files"):
             export_file.unpack(file, manifest, inside.host)
 
 
@@ -256,7 +256,7 @@ def test_a_manifest_cannot_name_a_path(outside: Build, inside: Build, tmp_path: 
     parts = [(blob.part.name, "../../../dodo.py", 0)]
     manifest = export_file.Manifest(created=NOW, nodebake=sha256(b"Nodebake"), lock={}, verified=set(), parts=parts)
     digest = export_file.write(tmp_path / "hostile", manifest, [blob], outside.host)
-    assert_refused(inside, (str(tmp_path / "hostile"), digest), "differs from the export's manifest")
+    assert_refused(inside, (str(tmp_path / "hostile"), digest), "differs from the export's list of files")
 
 
 def test_wrong_arguments_are_refused(inside: Build) -> None:
@@ -300,7 +300,7 @@ def test_after_an_import_nothing_is_downloaded_or_compiled(
     inside.cluster = replace(inside.cluster, packages="current")
     assert inside.updates_debian
     export.import_export(inside, *exported(outside))
-    with pytest.raises(BakeError, match=r"(?s)this site downloads nothing.*doit export"):
+    with pytest.raises(BakeError, match=r"(?s)this site directory downloads nothing.*doit export"):
         obtain(inside)
     assert not inside.updates_debian
 

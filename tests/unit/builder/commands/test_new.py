@@ -104,7 +104,7 @@ def test_addresses_fit_the_network(site: Path, arguments: dict[str, str], first:
         ({"subnet": "192.168.10.0/30"}, "no room for 6 machines"),
         ({"name": "../up"}, "cannot use name=../up"),
         ({"workers": "-1", "controlPlanes": "0"}, "(?s)from 1 to 7.*from 0 to 240"),
-        ({"gateway": "10.0.0.1"}, "^cannot create a site: .*10.0.0.1"),
+        ({"gateway": "10.0.0.1"}, "^cannot create a site directory: .*10.0.0.1"),
         ({"sshKey": "~nobody-has-this-name/key.pub"}, "No such file"),
     ],
 )
@@ -131,7 +131,7 @@ def test_a_private_key_is_refused_and_not_shown(site: Path, tmp_path: Path) -> N
 def test_no_file_is_overwritten(site: Path, name: str) -> None:
     site.mkdir()
     (site / name).write_text("mine")
-    with pytest.raises(BakeError, match=f"{name}: cannot create a site: this file already exists"):
+    with pytest.raises(BakeError, match=f"{name}: cannot create a site directory: this file already exists"):
         create_site(site, REQUIRED)
     assert {path.name: path.read_text() for path in site.iterdir()} == {name: "mine"}
 

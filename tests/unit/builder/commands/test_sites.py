@@ -80,7 +80,7 @@ def test_a_mistake_in_the_base_is_reported_once_and_nothing_is_built(doit: Doit,
     done = doit()
     assert [line.partition(" a node")[0] for line in done.stderr.splitlines() if line.startswith("ERROR")] == [
         "ERROR: base.yaml:3:20:",
-        "ERROR: cannot use the base for these sites: fra1.yaml, lon1.yaml",
+        "ERROR: cannot use the base file for these sites: fra1.yaml, lon1.yaml",
     ]
     assert "override it in the files of these sites" in done.stderr
     assert not list(tmp_path.glob("sites/*.id"))

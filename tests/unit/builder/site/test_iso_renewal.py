@@ -146,7 +146,7 @@ def test_older_thin_seeds_still_need_their_shared_isos(tmp_path: Path) -> None:
         return report._new_isos(host.record(host.file("ha.yaml", merged(text, "media: {type: thin}")), **arguments))
 
     assert advice(SITE).endswith("with this build's shared ISOs.")
-    assert advice(GROWN, since=1).endswith("Keep the earlier shared ISOs too: the other machines' seeds need them.")
+    assert advice(GROWN, since=1).endswith("Keep the earlier shared ISOs too: the other machines' own ISOs need them.")
 
 
 def test_a_minor_version_counts_and_a_patch_does_not(tmp_path: Path) -> None:

@@ -33,7 +33,9 @@ class Site:
         """Return the blobs that the bundle leaves out, and set `line`."""
         self._capsys.readouterr()
         self.build = self.host.update(self.file, **arguments)
-        (self.line,) = [line for line in "".join(self._capsys.readouterr()).splitlines() if "The base" in line]
+        (self.line,) = [
+            line for line in "".join(self._capsys.readouterr()).splitlines() if "The starting generation" in line
+        ]
         return omitted(self.build)
 
 
@@ -49,16 +51,16 @@ def site(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest
 
 def test_the_base_follows_updates_and_rollbacks_and_survives_the_loss_of_the_file(site: Site) -> None:
     assert site.update() == "a"
-    assert "The base stays generation 1: there is no build/updates/ha-receipt.json." in site.line
+    assert "The starting generation stays 1: there is no build/updates/ha-receipt.json." in site.line
     send(site.build, 3)
     assert site.update() == "abc"
     assert site.line.endswith(
-        "The base moves from generation 1 to 3: build/updates/ha-receipt.json of 2026-11-02 reports the finished "
+        "The starting generation moves from 1 to 3: build/updates/ha-receipt.json of 2026-11-02 reports the finished "
         "update to generation 3."
     )
     file = send(site.build, 2, 2, is_rollback=True)
     assert site.update() == "ab"
-    assert "moves back from generation 3 to 2" in site.line and "finished rollback to generation 2" in site.line
+    assert "moves back from 3 to 2" in site.line and "finished rollback to generation 2" in site.line
     sent = receipts.find(site.build).receipt
     file.unlink()
     assert site.update() == "ab"

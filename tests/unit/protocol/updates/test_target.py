@@ -14,7 +14,7 @@ from tests.support.updates.generations import build, target_after
 
 
 @pytest.mark.parametrize(
-    ("plans", "way_back", "confirmed", "last_finished"),
+    ("plans", "rollback_build", "confirmed", "last_finished"),
     [
         ("", None, 1, 1),
         ("1", None, 1, 1),
@@ -29,11 +29,11 @@ from tests.support.updates.generations import build, target_after
         ("2 3 2 3?", 2, 3, 2),
     ],
 )
-def test_the_way_back_has_finished_and_was_not_withdrawn(
-    plans: str, way_back: int | None, confirmed: int, last_finished: int
+def test_the_rollback_generation_has_finished_and_was_not_withdrawn(
+    plans: str, rollback_build: int | None, confirmed: int, last_finished: int
 ) -> None:
     target = target_after(plans)
-    assert target.way_back == (way_back and build(way_back))
+    assert target.rollback_build == (rollback_build and build(rollback_build))
     assert (target.confirmed, target.last_finished) == (build(confirmed), build(last_finished))
 
 

@@ -61,7 +61,7 @@ def compare(inventory: Inventory, record: InventoryRecord, plan: Plan) -> ApplyR
         state += f", except {len(record.refused)} objects that the API server rejected"
     if (record.refused or not is_at_target) and not (plan.is_running or target.keeps_objects):
         warnings.append(
-            f"{_OBJECTS} differ from the target, generation {target.build.number}, and change only while an update"
+            f"{_OBJECTS} differ from the target generation {target.build.number}, and change only while an update"
             f" runs. Let a running update finish, and resume a paused one. Otherwise run: {REAPPLY}"
         )
     if record.generation > max(target.confirmed.number, deployed.generation):

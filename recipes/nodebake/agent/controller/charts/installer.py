@@ -413,7 +413,7 @@ class ChartInstaller:
             elif title in due:
                 warnings.append(self._managed.describe_unfinished(title))
             elif outcome.digest != digest:
-                reason = outcome.error or f"the Helm release {title} differs from the target"
+                reason = outcome.error or f"the Helm release {title} differs from the target generation"
                 warnings.append(f"{reason}. Helm waits, because no update is running")
         warnings += [error for title in removed if (error := self._managed.releases[title].error)]
         report = {

@@ -84,7 +84,7 @@ def require_trusted(managed: Container[str], namespace: str, saved_releases: Ite
         if title in managed and not saved.is_trusted:
             raise AgentError(
                 f"cannot restore the Helm release {title}: a user of the namespace may have written its saved records",
-                "Choose a moment after Nodebake has installed or adopted the release, and add it with --copy",
+                "Choose a restore point after Nodebake has installed or adopted the release, and add it with --copy",
             )
 
 

@@ -152,7 +152,10 @@ def _state(api: Api, stored: ManagedReleases, title: str, digest: str, revisions
     status = last["labels"]["status"]
     problem = ""
     if stored.differing({title: digest}) and not stored.yields_to(last_manual(revisions), title, digest):
-        problem = stored.releases.get(title, Outcome()).error or f"the Helm release {title} differs from the target"
+        problem = (
+            stored.releases.get(title, Outcome()).error
+            or f"the Helm release {title} differs from the target generation"
+        )
     elif status != "deployed":
         problem = f"the Helm release {title} has the status {status}. For the reason: helm -n {namespace} status {name}"
     return State(namespace, name, chart.get("chart", ""), chart.get("chart_version", ""), status, problem)

@@ -100,9 +100,9 @@ class Checkpoint:
     @classmethod
     def begin(cls, api: Api, target: ClusterTarget) -> Checkpoint | None:
         """Return the checkpoint in which an update has to save its changes, or None if no rollback can undo them."""
-        if target.is_rollback or target.way_back is None:
+        if target.is_rollback or target.rollback_build is None:
             return None
-        checkpoint = cls(api, target.way_back)
+        checkpoint = cls(api, target.rollback_build)
         if not checkpoint.has(Kind.BASE, ""):
             base = checkpoint.base()
             if base is None:  # also for an outdated plan, which must not delete the records of its successor

@@ -68,7 +68,7 @@ def previous(generation: Artifact | None) -> Artifact | None:
 
 def earlier(system: System) -> list[Artifact]:
     """Return the generations to which a rollback of the cluster can return without a bundle."""
-    return list(filter(None, (linked(system, paths.WAY_BACK_ARTIFACT), previous(newest(system)))))
+    return list(filter(None, (linked(system, paths.ROLLBACK_ARTIFACT), previous(newest(system)))))
 
 
 def reason_of(generation: Artifact) -> Reason:
@@ -109,7 +109,7 @@ def commit(system: System, artifact: Artifact, reason: Reason, *, may_return: bo
     if reason.goes_back:
         relatives["accepted"] = _accepted(last) or last
     elif outgoing and may_return and _leaves_a_target(outgoing, artifact):
-        set_link(paths.WAY_BACK_ARTIFACT, outgoing)
+        set_link(paths.ROLLBACK_ARTIFACT, outgoing)
     number = max((int(folder.name) for folder in _folders(system)), default=0) + 1
     generation = artifact.copy_to(system.path(f"{paths.GENERATIONS}/{number}"))
     (generation.folder / "reason").write_text(reason)

@@ -1,1 +1,1 @@
-"""Bring back one namespace from one moment: its objects, its Helm releases and its data. main.py has the steps."""
+"""Bring back one namespace from one restore point: its objects, Helm releases and data. main.py has the steps."""

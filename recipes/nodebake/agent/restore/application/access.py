@@ -21,14 +21,14 @@ _POD_SECURITY = "pod-security.kubernetes.io/"
 
 @dataclass(frozen=True)
 class Evidence:
-    """The facts about the time since the moment. All collections have titles.
+    """The facts about the time since the restore point. All collections have titles.
 
     Attributes:
-        managed: The objects that the moment has from the cluster file, directly or through a release.
+        managed: The objects that the restore point has from the cluster file, directly or through a release.
         wanted: Those that the cluster file still has, with the same content.
-        needed: The objects that the moment's workloads use.
-        newest: The objects of the namespace's newest moment.
-        was_deleted: The namespace was deleted after that newest moment, which explains why objects are missing.
+        needed: The objects that the restore point's workloads use.
+        newest: The objects of the namespace's newest restore point.
+        was_deleted: The namespace was deleted after that newest restore point, which explains why objects are missing.
     """
 
     managed: Collection[str]

@@ -1,4 +1,4 @@
-"""Compare a moment's objects with the cluster, and decide what happens to each. This only reads.
+"""Compare a restore point's objects with the cluster, and decide what happens to each. This only reads.
 
 A tenant can write the namespace's objects, its own Helm records, and Helm's marks on objects. So nothing outside the
 namespace is written unless a record that only administrators can write lists it. The exception is a missing definition
@@ -29,7 +29,7 @@ from ...kube.client import Api
 from . import kinds, services, writer
 from .access import Evidence, grant_of
 from .kinds import Stage, kind_of
-from .moments import Saved
+from .restore_points import Saved
 
 _NEVER_CHANGED = (kinds.DEFINITION, "PersistentVolume", *kinds.RUNS_ONCE)
 _STATEFUL = (kinds.CLAIM, *kinds.WORKLOADS)
@@ -40,18 +40,18 @@ class Changes:
 
     Args:
         api: A client with all permissions.
-        saved: The moment.
-        newest: The namespace's newest moment.
+        saved: The restore point.
+        newest: The namespace's newest restore point.
         without: The values of --without.
         keeps_data: The claims keep their newest data, on which a Job may have finished.
 
     Attributes:
-        items: The objects that the restore makes equal to the moment's.
+        items: The objects that the restore makes equal to the restore point's.
         created: The titles of those that are missing.
         changed: Title -> the fields that differ, for those that exist.
         doubtful: The objects that may bring back revoked access.
         removed: The workloads that a newer revision of a restored release has added. They would run on the old data.
-        newer: The titles of the other objects that the moment lacks. They stay.
+        newer: The titles of the other objects that the restore point lacks. They stay.
         notes: Lines about the objects that are left alone.
         obstacles: Lines about the missing objects that this restore must not create, unless --without names them.
 
@@ -71,7 +71,7 @@ class Changes:
         self.obstacles: list[str] = []
         self._client = ServerSideApply(api)
         self._saved = saved
-        self._namespace = saved.moment.namespace
+        self._namespace = saved.point.namespace
         self._record = object_record.get(api)
         self._managed = managed_releases.get(api)
         self._owners = {name: release for release in self._trusted() for name in titles_of(release.objects)}
@@ -107,7 +107,7 @@ class Changes:
         yield from (f"changed back: {name}: {abbreviate(fields)}" for name, fields in self.changed.items())
         yield from (f"deleted, because only a newer revision has it: {title(item)}" for item in self.removed)
         if self.newer:
-            yield f"newer than the moment, and kept: {abbreviate(self.newer)}"
+            yield f"newer than the restore point, and kept: {abbreviate(self.newer)}"
         yield from self.notes
         for item in self.doubtful:
             yield f"BROUGHT BACK: {title(item)}. To leave it out, add: --without {kinds.option_for(item)}"
@@ -179,7 +179,7 @@ class Changes:
         return {**item, "spec": {**item["spec"], "replicas": replicas}}
 
     def _elsewhere(self) -> Iterator[Json]:
-        """Yield the missing objects that the releases have in other namespaces. The moment has only their manifests."""
+        """Yield the releases' missing objects in other namespaces. The restore point has only their manifests."""
         for release in self._trusted():
             for item in release.objects:
                 if item["metadata"]["namespace"] == self._namespace or self._client.find(item):
@@ -226,7 +226,7 @@ class Changes:
         return Evidence(managed, wanted, kinds.needed_by(self._saved.items.values()), newest.items, was_deleted)
 
     def _was_edited(self, listed: Json) -> bool:
-        """Return whether the moment has a role or a binding in another form than the release's manifest."""
+        """Return whether the restore point has a role or a binding in another form than the release's manifest."""
         saved = [self._saved.items[name] for name in titles_of([listed]) if name in self._saved.items]
         return api_group(title(listed)) == RBAC and any(grant_of(item) != grant_of(listed) for item in saved)
 

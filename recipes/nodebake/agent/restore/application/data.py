@@ -1,4 +1,4 @@
-"""Find what remains of a moment's claims, and describe the data that choice.py gives them. This only reads."""
+"""Find what remains of a restore point's claims, and describe the data that choice.py gives them. This only reads."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from ...kube.resources import NODES, VOLUMES
 from ...volumes.directory import LocalVolume
 from ...volumes.set_aside import Entry
 from . import pods, postgres
-from .moments import Saved
+from .restore_points import Saved
 
 _PROVISIONED = "pv.kubernetes.io/provisioned-by"
 _TOGETHER_S = 600  # the claims of a deleted application are set aside within this time
@@ -51,7 +51,7 @@ class Step:
         state: The local volume of the present claim, or None.
         is_kept: The claim gets its newest data, and no copy.
         needs_clone: Pods are about to start on that data, and their operator may discard a part of it.
-        is_opted_out: The backup leaves the claim out, so its data belongs to no moment.
+        is_opted_out: The backup leaves the claim out, so its data belongs to no restore point.
         is_omitted: The claim is not created. Its operator replaces a missing replica, but not an empty one.
     """
 
@@ -86,11 +86,11 @@ class Step:
 
 
 def plan(api: Api, saved: Saved, copies: Sequence[Copy], progress: Progress, created: Collection[str]) -> list[Step]:
-    """Return a step for each claim of a moment.
+    """Return a step for each claim of a restore point.
 
     Args:
         api: A client with all permissions.
-        saved: The moment.
+        saved: The restore point.
         copies: All copies of the namespace, the oldest first.
         progress: The operator's choices, and what an earlier attempt has done.
         created: The titles of the other objects that the restore creates.
@@ -99,7 +99,7 @@ def plan(api: Api, saved: Saved, copies: Sequence[Copy], progress: Progress, cre
     steps = [planner.step(planners) for planner in planners]
     kept = [step.name for step in steps if step.is_kept and not step.is_opted_out]
     choice.require_no_mix(_copies_of(steps), kept)
-    _require_no_newer_peers(api, saved.moment.namespace, steps)
+    _require_no_newer_peers(api, saved.point.namespace, steps)
     chosen = [choice.Choice(step.name, source, step.state) for step in steps for source in step.sources]
     choice.check(api, Owner.NAMESPACE, chosen)
     return steps
@@ -130,7 +130,7 @@ def _require_no_newer_peers(api: Api, namespace: str, steps: Sequence[Step]) -> 
     owners = {_owner_of(step.item) for step in steps if step.copy} - {""}
     for claim in api.items(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims"):
         if (resource := _owner_of(claim)) in owners and claims.name_of(claim) not in names:
-            problem = f"the {resource} has the claim {claims.name_of(claim)}, which is newer than the moment"
+            problem = f"the {resource} has the claim {claims.name_of(claim)}, which is newer than the restore point"
             remedy = f"Nothing was changed. To use the newest data, add: --keep-data\n  Or delete the {resource} first"
             raise choice.Refusal(problem, remedy)
 
@@ -152,7 +152,7 @@ class _Claim:
         self._name = claims.name_of(item)
         self._copy = saved.copies.get(self._name)
         self._may_be_rewound = saved.may_be_rewound
-        # The moment has only the volumes that were bound to the namespace. A tenant can write any volume's name.
+        # The restore point has only the volumes that were bound to the namespace. A tenant can write any volume's name.
         self._saved_volume = saved.items.get(f"PersistentVolume {item['spec'].get('volumeName')}", {})
         continued = self._copy.continues if self._copy else series.continued_by(self._saved_volume)
         self._series = continued or item["metadata"]["uid"]
@@ -225,7 +225,7 @@ class _Claim:
 
     @property
     def _deleted(self) -> Kept | str | None:
-        """The set-aside data of the moment's series. The node of a claim that is left out may be dead."""
+        """The set-aside data of the restore point's series. The node of a claim that is left out may be dead."""
         if self._name in self._progress.taken or self._name in self._progress.without or not self._saved_volume:
             return self._progress.taken.get(self._name)
         return self._facts.deleted

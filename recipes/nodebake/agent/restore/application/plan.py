@@ -21,9 +21,9 @@ from ...controller.inventory import title
 from ...controller.objects import object_record
 from ...host.log import printable
 from ...kube.client import Api, get_object
-from . import data, kinds, moments, pods
+from . import data, kinds, pods, restore_points
 from .changes import Changes
-from .moments import History, Saved
+from .restore_points import History, Saved
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ class Options:
     """The operator's choices. The parser's help describes them."""
 
     namespace: str
-    moment: str = ""
+    point: str = ""
     keeps_data: bool = False
     without: Sequence[str] = ()
     dry_run: bool = False
@@ -43,11 +43,11 @@ class Plan:
     """All that a restore does.
 
     Attributes:
-        saved: The moment.
+        saved: The restore point.
         copies: All copies of the namespace, the oldest first.
         progress: The record to begin with.
         is_resumed: An earlier attempt has begun this restore.
-        remarks: Lines about the choice of the moment.
+        remarks: Lines about the choice of the restore point.
         changes: The plan for the objects.
         steps: The plan for the claims.
         instant: Says whether the data that the claims get fits together.
@@ -64,7 +64,7 @@ class Plan:
 
     def lines(self, api: Api) -> Iterator[str]:
         """Yield the text for the operator. Raise AgentError if the claims' pods cannot be stopped."""
-        yield f"from: {moments.describe(self.saved.moment)}"
+        yield f"from: {restore_points.describe(self.saved.point)}"
         yield from self.remarks
         for release in self.saved.releases:
             chart = f"chart {release.chart} {release.version}, revision {release.revision}, {release.status}"
@@ -73,7 +73,7 @@ class Plan:
         for step in self.steps:
             yield from (f"claim {step.name}: {line}" for line in step.lines)
         yield from downtime.describe(api, [step.name for step in self.steps if step.is_held and not step.is_deleting])
-        for workload in pods.readers(api, self.saved.moment.namespace, self.progress.stale):
+        for workload in pods.readers(api, self.saved.point.namespace, self.progress.stale):
             yield f"restarts, because it has read a replaced Secret or ConfigMap: {workload}"
         if self.instant in choice.TIME_WARNINGS:
             yield f"warning: {choice.TIME_WARNINGS[self.instant]}"
@@ -86,20 +86,22 @@ def create(api: Api, contents: Contents, options: Options) -> Plan:
     history = History(contents, options.namespace)
     earlier = namespace_restores.read(api).get(options.namespace)
     expected = _expected(api, options.namespace)
-    if earlier and not options.moment and earlier.target != contents.index.id:
-        remedy = "Attach that target. Or choose a moment from `kubectl nodebake backup list`, and add it with --copy"
+    if earlier and not options.point and earlier.target != contents.index.id:
+        remedy = (
+            "Attach that target. Or choose a restore point from `kubectl nodebake backup list`, and add it with --copy"
+        )
         raise AgentError("the unfinished restore of this namespace has used another backup target", remedy)
-    if options.moment or earlier:
-        saved = history.named(options.moment or str(earlier and earlier.run))
+    if options.point or earlier:
+        saved = history.named(options.point or str(earlier and earlier.run))
         remarks = [f"warning: {flaw}" for flaw in (history.flaw(saved, expected), *saved.gaps) if flaw]
     else:
         saved, remarks = history.newest_usable(expected)
-        option = f"to restore {moments.describe(saved.moment)}, add: --copy {saved.moment.run}"
-        choice.require_newest_moment(contents, TargetStatus.read(api), saved.moment.time, option)
+        option = f"to restore {restore_points.describe(saved.point)}, add: --copy {saved.point.run}"
+        choice.require_newest_point(contents, TargetStatus.read(api), saved.point.time, option)
         _require_one_series(history, saved, expected, options.without)
     _check_omissions(saved, options.without)
     saved_releases.require_trusted(managed_releases.get(api).releases, options.namespace, saved.releases)
-    progress = Progress(contents.index.id, saved.moment.run, options.keeps_data, list(options.without))
+    progress = Progress(contents.index.id, saved.point.run, options.keeps_data, list(options.without))
     if earlier:
         _require_same_time(api, earlier, options)
     is_resumed = False
@@ -126,7 +128,7 @@ def create(api: Api, contents: Contents, options: Options) -> Plan:
 
 
 def _require_same_time(api: Api, earlier: Progress, options: Options) -> None:
-    """Once a claim has the moment's copy, --keep-data would give the other claims data from another time."""
+    """Once a claim has the restore point's copy, --keep-data would give the other claims data from another time."""
     if options.keeps_data and not earlier.keeps_data and _has_replaced_data(api, earlier, options.namespace):
         remedy = (
             f"Finish it: {namespace_restores.command(options.namespace)}\n"
@@ -176,4 +178,4 @@ def _check_omissions(saved: Saved, without: Sequence[str]) -> None:
     known = {kinds.option_for(item) for item in (*saved.items.values(), *listed)}
     if unknown := sorted(set(without) - known):
         remedy = "After --without, write NAMESPACE/CLAIM, or KIND/NAME in lower case, such as secret/db"
-        raise UsageError(f"{moments.describe(saved.moment)} has no {printable(unknown[0])}", remedy)
+        raise UsageError(f"{restore_points.describe(saved.point)} has no {printable(unknown[0])}", remedy)

@@ -73,7 +73,7 @@ class Work:
     def __init__(self, api: Api, plan: Plan) -> None:
         self._api = api
         self._plan = plan
-        self._namespace = plan.saved.moment.namespace
+        self._namespace = plan.saved.point.namespace
         self._command = namespace_restores.command(self._namespace)
         self._hold = Hold(Owner.NAMESPACE, self._command)
         self._progress = plan.progress

@@ -82,14 +82,14 @@ def restore(system: System, options: Options) -> None:
 
 def _wants_whole(plan: Plan, namespace: str) -> bool:
     """Offer the whole namespace, and leave its claims to that restore. Otherwise the operator has to accept a mix."""
-    moment = plan.mixed[namespace]
-    if moment is None or not confirm(f"Take the whole namespace {namespace} back to the moment {moment}?"):
+    point = plan.mixed[namespace]
+    if point is None or not confirm(f"Take the whole namespace {namespace} back to restore point {point}?"):
         remedy = "Nothing was changed. Leave its claims out, with: --without NAMESPACE/CLAIM"
         choice.require_one_instant(namespace, Instant.SEVERAL, remedy)
         return False
     for step in plan.steps:
         if step.claim.namespace == namespace and step.copy:
-            step.awaits = Hold(Owner.NAMESPACE, f"{namespace_restores.command(namespace)} --copy {moment}")
+            step.awaits = Hold(Owner.NAMESPACE, f"{namespace_restores.command(namespace)} --copy {point}")
     return True
 
 

@@ -32,7 +32,7 @@ from ...status.terminal import format_duration
 from ...volumes import set_aside, set_aside_list
 from ...volumes.calls import Measure
 from ...volumes.directory import LocalVolume
-from ..application import moments
+from ..application import restore_points
 from . import service
 from .placement import Placement
 from .users import Users, claims_of
@@ -100,7 +100,8 @@ class Plan:
         steps: The claims that the case concerns.
         groups: The steps without an obstacle. The claims of a group share pods.
         notes: Further lines for the operator.
-        mixed: Namespace -> the moment that has all its claims, or None, for those that get data from different times.
+        mixed: Namespace -> the restore point that has all its claims, or None. It has only the namespaces that get
+            data from different times.
         takes_out: The machine is dead, and still counts as in service.
         brings_back: The machine is out of service, and has restarted.
     """
@@ -218,7 +219,9 @@ class Planner:
         service.require_dead(self._api, name)
         plan = Plan(Case.DEAD, self._steps)
         plan.takes_out = self._progress.boot_id is None or (bool(self._node) and not service.is_out(self._node))
-        if self._node and any(entry.way_back is not None for entry in set_aside_list.readable_entries(self._node)):
+        if self._node and any(
+            entry.rollback_generation is not None for entry in set_aside_list.readable_entries(self._node)
+        ):
             plan.notes.append("its clones from before an update are out of reach, so a rollback with data needs copies")
         return plan
 
@@ -322,9 +325,9 @@ class Planner:
         run = min(copy.run for copy in copies)
         lacking = names - {copy.name for copy in found.copies if copy.run == run}
         lacking |= {step.claim.name for step in steps if step.obstacle}
-        if lacking or run not in found.instants or moments.is_reserved(namespace):
+        if lacking or run not in found.instants or restore_points.is_reserved(namespace):
             plan.mixed[namespace] = None
             plan.notes.append("  The whole namespace cannot go back, because that backup cannot restore all its claims")
         else:
             plan.mixed[namespace] = run
-            plan.notes.append(f"  Instead, you can take the whole namespace back to that backup, the moment {run}")
+            plan.notes.append(f"  Instead, you can take the whole namespace back to that backup, restore point {run}")

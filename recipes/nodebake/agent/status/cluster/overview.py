@@ -53,7 +53,7 @@ class Application:
         ok: No problem names the namespace or something in it.
         ready_pods: The pods of its Deployments, StatefulSets and DaemonSets that are updated and available.
         wanted_pods: All pods that these workloads should have.
-        last_good_copy: The time of its last whole moment at the backup target, or None.
+        last_good_copy: The time of its last whole restore point at the backup target, or None.
         releases: Its Helm releases.
     """
 

@@ -51,8 +51,8 @@ def carry_out(
             removal_plan.save_repairs(system, target.build, objects.repairs)
         except (ApiError, TimeoutError) as error:  # the rollback may remove the webhook that refuses Secrets
             print(f"WARNING: to repair Nodebake's own objects, roll back again afterwards: {short_reason(error)}")
-    if target.way_back and not target.is_rollback:
-        node_files.save(system, content, target.way_back)
+    if target.rollback_build and not target.is_rollback:
+        node_files.save(system, content, target.rollback_build)
     stored_bundles.keep(content, target, has_peers=options.has_peers(system))
     objects.record_reinstallations(system)
     keys_begun = next(iter(proposal.rounds.values())).keys.number if offer.has_bundle else offer.keys_begun

@@ -105,7 +105,9 @@ def current_target(system: System, config_map: RolloutConfigMap) -> ClusterTarge
     """Return the target that the operator has confirmed last."""
     target = generation_record.synchronize(system, config_map.confirmed.target if config_map.confirmed else None).target
     if target is None:
-        raise UpdateError("cannot read the target: this machine is not a control plane", "Use a control plane")
+        raise UpdateError(
+            "cannot read the target generation: this machine is not a control plane", "Use a control plane"
+        )
     return target
 
 

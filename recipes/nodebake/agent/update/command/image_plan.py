@@ -39,7 +39,9 @@ def create(system: System, phase: Phase, previous: Rollout | None) -> ImagePlan:
         previous: The last confirmed rollout.
     """
     if phase not in (*NEXT_ASSIGNMENTS, Phase.DONE):
-        return ImagePlan({}, ["warning: images are not compared, because this control plane does not get the target"])
+        return ImagePlan(
+            {}, ["warning: images are not compared, because this control plane does not get the target generation"]
+        )
     installed = image_catalog.read(system.path(paths.CURRENT_PAYLOAD) / image_catalog.FILE)
     wanted = installed
     if phase == Phase.READY and (staged := generation_store.prepared(system)):

@@ -40,8 +40,8 @@ from . import (
     node_plan,
     plan,
     preflight,
+    rollback_plan,
     stored_bundles,
-    way_back,
 )
 from .fast_forward import FastForward
 from .objects import removal_plan
@@ -66,7 +66,7 @@ def start(system: System, bundle_path: Path, content: Client, options: Options) 
             )
         build = Build(manifest.generation, bundle.digest, manifest.versions["kubernetes"])
         facts_of = partial(node_files.facts, system, content)
-        target, instabilities = way_back.propose(system, current, build, options.accepted_workloads, facts_of)
+        target, instabilities = rollback_plan.propose(system, current, build, options.accepted_workloads, facts_of)
         if target.is_rollback:
             # At a restored site, the withdrawn bundle is only in the entry that distribute() would overwrite.
             stored_bundles.keep(content, current, has_peers=options.has_peers(system))
@@ -94,16 +94,18 @@ def roll_back(system: System, content: Client, options: Options) -> bool:
     """Make the previous target the target again. A key rotation stops after the round that has begun."""
     with control.connect(system, discards_unreadable=not options.dry_run) as config_map:
         current = control.current_target(system, config_map)
-        move_from_0_3.check_rollback(system, current.way_back.number if current.way_back else 0)
-        if current.way_back is None:
+        move_from_0_3.check_rollback(system, current.rollback_build.number if current.rollback_build else 0)
+        if current.rollback_build is None:
             raise UpdateError(
-                f"cannot roll back: the cluster knows no other target than generation {current.build.number}",
+                f"cannot roll back: the cluster knows no generation before generation {current.build.number}",
                 "To undo `nodebake apply` on a machine, run there: sudo nodebake rollback."
                 " To undo any other change, revert it in the cluster file, and update the cluster",
             )
         if not options.dry_run:
             control.halt(system, config_map)
-        proposal = _from_store(system, config_map, content, current.moved_to(current.way_back, time.time()), options)
+        proposal = _from_store(
+            system, config_map, content, current.moved_to(current.rollback_build, time.time()), options
+        )
         proposal = replace(proposal, rounds=dict(list(proposal.rounds.items())[:1]))
         rollout = _propose(system, config_map, content, proposal, options)
     return rollout is None or progress.follow(system, rollout)
@@ -115,7 +117,7 @@ def reapply(system: System, content: Client, options: Options) -> bool:
         current = control.current_target(system, config_map)
         build = unconfirmed_build(system) or current.build
         facts_of = partial(node_files.facts, system, content)
-        target, instabilities = way_back.propose(system, current, build, options.accepted_workloads, facts_of)
+        target, instabilities = rollback_plan.propose(system, current, build, options.accepted_workloads, facts_of)
         proposal = _from_store(system, config_map, content, target, options)
         changes = plan.describe_since(current.build, facts_of(current.build), facts_of(target.build))
         proposal = replace(

@@ -69,7 +69,7 @@ def describe_target(
             f" generation {target.build.number}. To change them, revert the cluster file, build, and update the cluster"
         )
     elif target.keeps_objects:
-        lines.append("WARNING: only machines change, because this control plane lacks the target's objects and charts")
+        lines.append("WARNING: only machines change, because this control plane lacks the new objects and charts")
     return lines
 
 
@@ -84,7 +84,7 @@ def after_rollback(newest: Facts, target: Facts) -> Facts:
 def describe_since(build: Build, running: Facts | None, wanted: Facts | None) -> list[str]:
     """Return what a plan changes in the present target's build, which may be older than the installed files."""
     lines = [f"  {line}" for line in _reversible_changes(running, wanted)]
-    return [f"compared with the present target, generation {build.number}:", *lines] if lines else []
+    return [f"compared with the present target generation {build.number}:", *lines] if lines else []
 
 
 def describe_reboot(

@@ -27,7 +27,7 @@ class Options:
         canary_time: Seconds for which the canary has to stay healthy.
         absent: The machines other than workers that may be offline.
         accepted_losses: Names of the CustomResourceDefinitions that may lose fields or stored versions.
-        accepted_workloads: NAMESPACE/NAME of the unstable workloads that do not keep the way back from advancing.
+        accepted_workloads: NAMESPACE/NAME of the unstable workloads that do not hold back the rollback generation.
         reinstalled: The namespaces whose missing applications may be installed from scratch.
         with_data: A rollback returns the data of the claims that the update has changed.
         omitted_claims: NAMESPACE/CLAIM of the claims that keep their present data nevertheless.

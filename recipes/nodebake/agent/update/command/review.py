@@ -13,7 +13,7 @@ from ...content.client import Client
 from ...host import generations
 from ...host.system import System
 from ..coordinator.rollout_configmap import RolloutConfigMap
-from . import control, image_plan, node_files, node_plan, plan, preflight, way_back
+from . import control, image_plan, node_files, node_plan, plan, preflight, rollback_plan
 from .claims import volume_plan
 from .claims.data_rollback import DataRollback, Scope
 from .confirmation import Risk
@@ -76,15 +76,15 @@ class Review:
             self.lines += self.volumes.describe()
 
         self.lines += node_plan.describe(system, rounds[0].roles, reports, _removed_kubelets(system, proposal))
-        obstacle = way_back.obstacle(target, proposal.objects, reports, partial(node_files.facts, system, content))
-        has_records = target.way_back is None or removal_plan.has_checkpoint(system, target.way_back)
-        self.lines += way_back.describe(target, obstacle, has_records=has_records)
+        obstacle = rollback_plan.obstacle(target, proposal.objects, reports, partial(node_files.facts, system, content))
+        has_records = target.rollback_build is None or removal_plan.has_checkpoint(system, target.rollback_build)
+        self.lines += rollback_plan.describe(target, obstacle, has_records=has_records)
 
         self.risks: list[Risk] = []
         if proposal.fast_forward:
             self.risks += proposal.fast_forward.risks()
         if obstacle:
-            self.risks += way_back.risks(current, target)
+            self.risks += rollback_plan.risks(current, target)
         if objects.returning or any(report.loosened for report in reports.values()):
             self.risks.append(_RETURNING_ACCESS)
         if self.volumes:
@@ -99,7 +99,7 @@ def _removed_kubelets(system: System, proposal: Proposal) -> set[str]:
     return removed_kubelets(newest.facts) if newest else set()
 
 
-def _revokes(proposal: Proposal, offer: Rollout, current: ClusterTarget, facts_of: way_back.FactsOf) -> bool:
+def _revokes(proposal: Proposal, offer: Rollout, current: ClusterTarget, facts_of: rollback_plan.FactsOf) -> bool:
     """Return whether the machines' turns take access away, also if they complete an earlier plan."""
     if offer.has_bundle and list(proposal.rounds.values())[-1].keys.number > offer.keys_finished:
         return True

@@ -72,7 +72,7 @@ def rounds(system: System, content: Client, digest: str) -> dict[str, UpdateRoun
 def keep(content: Client, target: ClusterTarget, *, has_peers: bool) -> None:
     """Keep the bundles that a confirmed target needs, also for its rollback."""
     intact = content.stored_blobs()
-    for name, build in ((PREVIOUS, target.way_back), (STARTED, target.confirmed)):
+    for name, build in ((PREVIOUS, target.rollback_build), (STARTED, target.confirmed)):
         if build and build.bundle in intact:
             blobs = parse(blob(content, build.bundle)).digests  # OFFERED may be another bundle by now
             _put(content, name, [build.bundle, *sorted(blobs & intact)], has_peers=has_peers)

@@ -1,8 +1,8 @@
 """Check that the workloads of the target's objects and Helm releases are stable before a rollout finishes.
 
 An update also changes a workload through its ConfigMaps, its Secrets and its machines. So every such workload has to be
-as stable as it was when the cluster left ClusterTarget.way_back. The ConfigMap kube-system/nodebake-workloads has that
-baseline:
+as stable as it was when the cluster left ClusterTarget.rollback_build. The ConfigMap kube-system/nodebake-workloads
+has that baseline:
 
     data.GENERATION     JSON: title -> number of missing or unstable pods, for the workloads that had any
 
@@ -139,7 +139,7 @@ class WorkloadCheck:
 
 def _checkpoint(target: ClusterTarget) -> str:
     """Return the key of a target's baseline."""
-    return str((target.way_back or target.build).number)
+    return str((target.rollback_build or target.build).number)
 
 
 def _unknown(error: Exception) -> Readiness:

@@ -118,7 +118,7 @@ def plan_step(
         os_version=step.os_version,
         os_files=step.new_os.files if step.new_os else {},
         previous_os_version=local.os_version if step.new_os else last.previous_os_version,
-        way_back_os_version=_way_back_os(target, local),
+        way_back_os_version=_rollback_os(target, local),
         previous_versions=local.software.components,
         new_generation=target.confirmed.number,
         new_node_files_digest=step.software.digest,
@@ -126,14 +126,16 @@ def plan_step(
     )
 
 
-def overwrites_way_back(target: ClusterTarget, step: Step, local: LocalState) -> bool:
+def overwrites_rollback_os(target: ClusterTarget, step: Step, local: LocalState) -> bool:
     """Return whether a step replaces the system to which a rollback returns, because that is in the other slot."""
-    return step.new_os is not None and _way_back_os(target, local) not in (local.os_version, step.os_version)
+    return step.new_os is not None and _rollback_os(target, local) not in (local.os_version, step.os_version)
 
 
-def _way_back_os(target: ClusterTarget, local: LocalState) -> str:
-    has_left_way_back = target.way_back is not None and local.last.new_generation > target.way_back.number
-    return (local.last.way_back_os_version if has_left_way_back else "") or local.os_version
+def _rollback_os(target: ClusterTarget, local: LocalState) -> str:
+    has_left_rollback_generation = (
+        target.rollback_build is not None and local.last.new_generation > target.rollback_build.number
+    )
+    return (local.last.way_back_os_version if has_left_rollback_generation else "") or local.os_version
 
 
 def plan_follow_up(action: Action, rollout: Rollout, keys: Keys, local: LocalState) -> Activation:

@@ -213,7 +213,7 @@ class Follower:
             with suppress(EtcdError, OSError):  # this works even if the control plane's API server is down
                 recorded = generation_record.synchronize(self._system).target
         if not target.is_confirmed_by(recorded):
-            raise ContentError("waiting until etcd confirms the target of the rollout")
+            raise ContentError("waiting until etcd confirms the target generation of the rollout")
 
     def _remember(self, target: ClusterTarget | None) -> None:
         if target and self._machine.role != "control-plane":  # a control plane's copy comes only from etcd
@@ -247,7 +247,7 @@ class Follower:
             if impact is None:
                 return report
             report = assessment.prepared(step, local, impact)
-            report = replace(report, overwrites_way_back=assessment.overwrites_way_back(target, step, local))
+            report = replace(report, overwrites_way_back=assessment.overwrites_rollback_os(target, step, local))
             staged = generation_store.prepared(self._system)
             if staged and rollout.is_started and step.credentials != local.credentials:
                 accounts.take_from(self._system, staged.node_files)  # a replaced key stops working before the turn

@@ -10,7 +10,7 @@ from nodebake.builder.tasks.doit_plugin import site
 class New(Command):  # type: ignore[misc]
     """Hand `doit new` and `doit help new` over to Nodebake's main program."""
 
-    doc_purpose = "create a site: a directory of your own with a Nodebake cluster file"
+    doc_purpose = "create a site directory, with a Nodebake cluster file"
 
     def help(self) -> NoReturn:
         site.main()

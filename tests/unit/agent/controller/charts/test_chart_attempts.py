@@ -44,7 +44,7 @@ def test_a_helm_rollback_that_only_unblocks_a_release_is_no_correction(
     monkeypatch.setattr(managed_releases, "put", lambda _, stored: stored)
     monkeypatch.setattr(installer, "Helm", Mock(return_value=Mock(install=install)))
     charts = installer.ChartInstaller(MagicMock(), tmp_path, Mock(), Mock())
-    deployment = Mock(inventory=Mock(generation=2), target=Mock(way_back=None))
+    deployment = Mock(inventory=Mock(generation=2), target=Mock(rollback_build=None))
     release = HelmRelease("shop/web", "new", tmp_path, "")
 
     charts._operate(deployment, None, release.title, release, None)

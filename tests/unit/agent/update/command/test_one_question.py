@@ -40,14 +40,14 @@ def add_risks(site: Site, monkeypatch: pytest.MonkeyPatch, *risks: str) -> None:
     if "late copy" in risks:
         site.manifest = replace(site.manifest, keys=Keys(("a",), (CA,), RotationStep.TRUST))
         monkeypatch.setattr(image_plan, "create", lambda *_: image_plan.ImagePlan({}, [], frozenset({"shop"})))
-    if "lost way back" in risks:
+    if "lost rollback generation" in risks:
         site.readiness.unstable.return_value = ["Deployment.apps shop/web (pod web-1: CrashLoopBackOff)"]
         site.cluster.reports["worker-1"] = MachineReport(phase=Phase.READY, overwrites_way_back=True)
 
 
 @pytest.mark.usefixtures("data")
 def test_two_risks_make_one_question(site: Site, monkeypatch: pytest.MonkeyPatch, capsys: Output) -> None:
-    add_risks(site, monkeypatch, "late copy", "lost way back")
+    add_risks(site, monkeypatch, "late copy", "lost rollback generation")
     site.update(THIRD, dry_run=True)
     assert capsys.readouterr().out.count("\nRISK: ") == 2
     monkeypatch.setattr("sys.stdin", io.StringIO("proceed continue\n"))
@@ -65,9 +65,9 @@ def test_two_risks_make_one_question(site: Site, monkeypatch: pytest.MonkeyPatch
         (["late copy"], True, "continue\n", True),
         (["late copy"], False, "y\ncontinue\n", True),
         (["late copy"], False, "y\ny\n", False),
-        (["lost way back"], True, "continue\n", False),
-        (["lost way back", "late copy"], True, "proceed\ncontinue\n", True),
-        (["lost way back", "late copy"], True, "proceed\n", False),
+        (["lost rollback generation"], True, "continue\n", False),
+        (["lost rollback generation", "late copy"], True, "proceed\ncontinue\n", True),
+        (["lost rollback generation", "late copy"], True, "proceed\n", False),
     ],
 )
 def test_the_answers_of_scripts_for_0_4_keep_their_meaning(

@@ -69,7 +69,7 @@ def test_a_dry_run_only_prints_the_plan(site: Site, cluster: Cluster, capsys: Ou
         "a rollback would return to generation 1",
     ]
     assert not cluster.rollout.is_active
-    with pytest.raises(UpdateError, match="no other target than generation 1"):
+    with pytest.raises(UpdateError, match="no generation before generation 1"):
         site.run(command.roll_back)
 
 
@@ -368,7 +368,7 @@ def test_a_rollback_needs_a_control_plane_that_may_have_ended_its_emulation(
     assert site.target.is_rollback == (phase == Phase.READY)
 
 
-def test_a_reboot_needs_no_bundle_commits_nothing_and_keeps_the_way_back(
+def test_a_reboot_needs_no_bundle_commits_nothing_and_keeps_the_rollback_generation(
     site: Site, cluster: Cluster, capsys: Output
 ) -> None:
     site.finish(REKEYED)

@@ -119,7 +119,7 @@ class DataRollback:
                     self._note_return(api, name)
                     print(f"The data of {name} is back.", *report, sep="\n")
             except (AgentError, OSError) as error:
-                remedy = f"To see which claims are held, run `kubectl nodebake status --cluster`. Then: {self._command}"
+                remedy = f"To see which claims wait, run `kubectl nodebake status --cluster`. Then: {self._command}"
                 raise UpdateError(f"{_ACTION}: {error}", remedy) from error
 
     @property

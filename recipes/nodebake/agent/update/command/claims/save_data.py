@@ -64,7 +64,7 @@ class Selection:
     def attempted(self, api: Api, target: ClusterTarget) -> set[str]:
         """Return the claims that an earlier plan may have migrated."""
         try:
-            records = earlier_data.read(Checkpoint(api, target.way_back)) if target.way_back else {}
+            records = earlier_data.read(Checkpoint(api, target.rollback_build)) if target.rollback_build else {}
         except UnreadableRecord as error:  # the records stay, so their clones must stay too
             log.warning("%s", error)
             return {claim.name for claim in self.chosen}
@@ -106,16 +106,18 @@ def _save(system: System, api: Api, attempt: str) -> str:
         time.sleep(_POLL_S)
     names = [claim.name for claim in selection.chosen]
     attempted = selection.attempted(api, target)
-    way_back = target.way_back.number if target.way_back else None
+    rollback_generation = target.rollback_build.number if target.rollback_build else None
     outcomes = {}
     mixed: dict[str, str] = {}
-    for outcome in before_update.take(system, names, way_back, target.build.number, attempted=attempted, mixed=mixed):
+    for outcome in before_update.take(
+        system, names, rollback_generation, target.build.number, attempted=attempted, mixed=mixed
+    ):
         outcomes[outcome.name] = outcome
         log.info("%s", _describe(outcome))
         print(_describe(outcome))
     kept = {name: outcome for name, outcome in outcomes.items() if outcome.clone or outcome.copy}
     missing = [name for name in names if name not in kept and name not in attempted]
-    if missing and (selection.has_target or target.way_back):  # a clone serves only a rollback
+    if missing and (selection.has_target or target.rollback_build):  # a clone serves only a rollback
         require_force(_describe_missing(missing, outcomes, selection.chosen))
     if selection.has_target and (cloned := [name for name, outcome in kept.items() if not outcome.copy]):
         warnings.append(f"cloned, but not copied to the backup target: {abbreviate(cloned)}")
@@ -162,9 +164,9 @@ def _describe_missing(names: Sequence[str], outcomes: Mapping[str, Outcome], cla
 
 def _record(api: Api, target: ClusterTarget, records: Mapping[str, EarlierData]) -> None:
     """Record each claim, also without a copy: after a failed update, a later copy may have migrated data."""
-    if target.way_back is None:
+    if target.rollback_build is None:
         return
-    checkpoint = Checkpoint(api, target.way_back)
+    checkpoint = Checkpoint(api, target.rollback_build)
     for name, record in records.items():
         checkpoint.forget(Kind.COPY, name)  # the note that its data has returned, or an interrupted attempt
         checkpoint.save(Kind.COPY, name, record._replace(plan=target.sequence).document())

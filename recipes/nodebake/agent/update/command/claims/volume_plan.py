@@ -50,14 +50,14 @@ class VolumePlan:
         self._system = system
         self._target = target
         self._revokes = revokes
-        self._begins_again = target.way_back is not None and _begins_again(current, target.way_back)
+        self._begins_again = target.rollback_build is not None and _begins_again(current, target.rollback_build)
         with masters.connect(system) as api:
             self._selection = Selection(system, api, namespaces)
             self._restore = volume_obstacles.unfinished_restore(api)
             self._attempted = set() if self._begins_again else self._selection.attempted(api, target)
         if self._restore and not revokes:  # the machines' turns would interrupt it for no good reason
             raise UpdateError(f"cannot start the update: {self._restore}")
-        self._kept = self._selection.chosen if self._selection.has_target or target.way_back else []
+        self._kept = self._selection.chosen if self._selection.has_target or target.rollback_build else []
         self._exposed = [claim.name for claim in self._kept if claim.namespace in retagged]
 
     @property
@@ -107,18 +107,18 @@ class VolumePlan:
 
     def forget_earlier_attempts(self) -> None:
         """Delete outdated records before the target moves. Raise UpdateError if that fails and the operator stops."""
-        if not (self._begins_again and self._target.way_back):
+        if not (self._begins_again and self._target.rollback_build):
             return
         try:
             with masters.connect(self._system) as api:
-                Checkpoint(api, self._target.way_back).forget_all(Kind.COPY)
+                Checkpoint(api, self._target.rollback_build).forget_all(Kind.COPY)
         except (AgentError, OSError) as error:  # the update may repair a webhook that refuses Secrets
             risk = Risk(f"a rollback could offer the data of an earlier update: {short_reason(error)}", _CONTINUE)
             print(risk)
             confirmation.require("continue the update", [risk])
 
 
-def _begins_again(current: ClusterTarget, way_back: Build) -> bool:
-    """Return whether the cluster has run on at the way back, so that the records of earlier attempts are outdated."""
+def _begins_again(current: ClusterTarget, rollback_build: Build) -> bool:
+    """Return whether the cluster has run on at the rollback generation, which outdates earlier attempts' records."""
     is_rolling_back = current.is_rollback and not current.is_finished  # it may be waiting for the recorded data
-    return current.build.generation == way_back.generation and not is_rolling_back
+    return current.build.generation == rollback_build.generation and not is_rolling_back

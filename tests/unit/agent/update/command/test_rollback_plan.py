@@ -1,4 +1,4 @@
-"""Test that the way back stays at the last good generation, and that plans say so."""
+"""Test that the rollback generation stays at the last good generation, and that plans say so."""
 
 import io
 import json
@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.update.command import main as command
-from nodebake.agent.update.command import way_back
+from nodebake.agent.update.command import rollback_plan
 from nodebake.agent.update.machine import assessment
 from nodebake.agent.update.machine.activation import Activation
 from nodebake.agent.update.machine.convergence import LocalState, Software, Step
@@ -36,7 +36,7 @@ def use_etcd(site: Site, *versions: str) -> None:
 
 
 @pytest.mark.parametrize(("version", "number"), [("v3.6.2", 1), ("v3.7.0", 2)])
-def test_the_way_back_is_not_held_before_a_minor_upgrade_of_etcd(
+def test_the_rollback_generation_is_not_held_before_a_minor_upgrade_of_etcd(
     site: Site, version: str, number: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     use_etcd(site, "v3.6.1", version, version)
@@ -44,10 +44,10 @@ def test_the_way_back_is_not_held_before_a_minor_upgrade_of_etcd(
     assert f"a rollback would return to generation {number}\n" in capsys.readouterr().out
 
 
-def test_a_crashing_generation_is_not_the_way_back(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_crashing_generation_is_not_the_rollback_generation(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
     site.finish(NEWEST)
     plan = capsys.readouterr().out
-    assert "generation 2 is not the way back" in plan and "a rollback would return to generation 1\n" in plan
+    assert "generation 2 is not the rollback generation" in plan and "a rollback would return to generation 1\n" in plan
     assert site.save_build.call_args.args[-1].generation == FIRST.generation
     site.run(command.roll_back)
     assert site.target.build.generation == FIRST.generation
@@ -64,7 +64,7 @@ def test_the_plan_says_if_only_machines_would_return(
 @pytest.mark.parametrize(("name", "number"), [("shop/web", 2), ("shop/db", 1)])
 def test_the_operator_accepts_a_workload_by_its_name(site: Site, name: str, number: int) -> None:
     site.update(NEWEST, accepted_workloads=[name])
-    assert site.target.way_back and site.target.way_back.number == number
+    assert site.target.rollback_build and site.target.rollback_build.number == number
 
 
 @pytest.mark.parametrize("cause", ["upgrade of Kubernetes", "upgrade of etcd", "overwrites the slot"])
@@ -78,7 +78,7 @@ def test_yes_does_not_give_up_the_last_good_generation(
     else:
         site.cluster.reports["worker-1"] = MachineReport(phase=Phase.READY, overwrites_way_back=True)
     monkeypatch.setattr("sys.stdin", io.StringIO("continue\nproceed\n"))
-    with pytest.raises(UpdateError, match="gives up the way back to generation 1"):
+    with pytest.raises(UpdateError, match="gives up the rollback to generation 1"):
         site.update(NEWEST)
     assert cause in capsys.readouterr().out and site.target.build.number == 2
     site.update(NEWEST)
@@ -97,14 +97,16 @@ def test_the_plan_names_the_earliest_point_of_no_return(old: str, new: str, etcd
     current = ClusterTarget.first(build(1)._replace(kubernetes=old))
     target = current.moved_to(build(2)._replace(kubernetes=new), 0)
     files = {paths.FACTS: json.dumps({Topic.PROGRAMS: {"etcd": etcd}}).encode()}
-    assert way_back.obstacle(target, files, {}, lambda _: {Topic.PROGRAMS: {"etcd": "v3.6.1"}}).endswith(moment)
+    assert rollback_plan.obstacle(target, files, {}, lambda _: {Topic.PROGRAMS: {"etcd": "v3.6.1"}}).endswith(moment)
 
 
 @pytest.mark.parametrize(("is_stable", "is_overwritten"), [(True, False), (False, True)])
-def test_a_second_new_system_overwrites_that_of_a_held_way_back(is_stable: bool, is_overwritten: bool) -> None:
+def test_a_second_new_system_overwrites_that_of_a_held_rollback_generation(
+    is_stable: bool, is_overwritten: bool
+) -> None:
     target = ClusterTarget(build(2), build(2), build(1), is_finished=True).moved_to(build(3), 0, is_stable=is_stable)
     software = Software("files", 2, {})
     last = Activation(new_generation=2, way_back_os_version="os-1")
     local = LocalState("worker-1", "worker", software, "files", last, os_version="os-2")
     step = Step(software, "files", "os-3", new_os=Mock())
-    assert assessment.overwrites_way_back(target, step, local) == is_overwritten
+    assert assessment.overwrites_rollback_os(target, step, local) == is_overwritten

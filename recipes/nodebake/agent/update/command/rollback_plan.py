@@ -1,4 +1,4 @@
-"""Keep the way back at the last good generation, and say in each plan where a rollback would lead."""
+"""Keep the rollback generation at the last good generation, and say in each plan where a rollback would lead."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ FactsOf = Callable[[Build], Facts | None]  # like node_files.facts()
 def propose(
     system: System, current: ClusterTarget, build: Build, accepted: Collection[str], facts_of: FactsOf
 ) -> tuple[ClusterTarget, list[str]]:
-    """Return the target for a build, and the lines that say why its way back is not the current target.
+    """Return the target for a build, and the lines that say why its rollback generation is not the current target.
 
     Args:
         accepted: NAMESPACE/NAME of the workloads that do not have to be stable.
@@ -33,10 +33,12 @@ def propose(
     if held == advanced:
         return advanced, []
     unstable = [line for line in readiness.unstable(system, current) if line.split()[1] not in accepted]
-    if not unstable or (held.way_back and _has_other_etcd(facts_of(held.way_back), facts_of(current.build))):
+    if not unstable or (
+        held.rollback_build and _has_other_etcd(facts_of(held.rollback_build), facts_of(current.build))
+    ):
         return advanced, []
     return held, [
-        f"generation {current.build.number} is not the way back, because these workloads are not stable:"
+        f"generation {current.build.number} is not the rollback generation, because these workloads are not stable:"
         f" {abbreviate(unstable)}. To accept a workload as it is, add: --accept-unstable NAMESPACE/NAME"
     ]
 
@@ -44,14 +46,14 @@ def propose(
 def obstacle(
     target: ClusterTarget, files: Mapping[str, bytes] | None, reports: Mapping[str, MachineReport], facts_of: FactsOf
 ) -> str:
-    """Return why a plan ends its own way back, or "". `files` are the target's node files, if they are known."""
-    if target.way_back is None or target.is_rollback:
+    """Return why a plan cannot be rolled back, or "". `files` are the target's node files, if they are known."""
+    if target.rollback_build is None or target.is_rollback:
         return ""
     # The earliest point of no return comes first: a new Kubernetes can bring a new etcd.
-    if files and _has_other_etcd(facts_of(target.way_back), FACTS_FILE.parse(files[paths.FACTS])):
+    if files and _has_other_etcd(facts_of(target.rollback_build), FACTS_FILE.parse(files[paths.FACTS])):
         return "a minor upgrade of etcd cannot be rolled back once a member runs the new version"
-    if versions.minor(target.way_back.kubernetes) not in ("", versions.minor(target.build.kubernetes)):
-        if versions.version_to_emulate(target.way_back.kubernetes, target.build.kubernetes):
+    if versions.minor(target.rollback_build.kubernetes) not in ("", versions.minor(target.build.kubernetes)):
+        if versions.version_to_emulate(target.rollback_build.kubernetes, target.build.kubernetes):
             return "a minor upgrade of Kubernetes cannot be rolled back once it has finished"
         return "this minor upgrade of Kubernetes cannot be rolled back once a control plane runs the new version"
     if names := [name for name, report in reports.items() if report.overwrites_way_back]:
@@ -63,18 +65,23 @@ def describe(target: ClusterTarget, reason: str, *, has_records: bool) -> list[s
     """Return the plan's line about its rollback. `reason` is from obstacle()."""
     if target.is_rollback:
         return []
-    if target.way_back is None:
-        return ["no rollback is possible, because the cluster has no earlier target to return to"]
+    if target.rollback_build is None:
+        return ["no rollback is possible, because the cluster has no earlier generation to return to"]
     if not (reason or has_records):
         reason = "only on the machines: etcd has no undo records for its objects and Helm releases"
-    return [f"a rollback would return to generation {target.way_back.number}{f', but {reason}' if reason else ''}"]
+    return [
+        f"a rollback would return to generation {target.rollback_build.number}{f', but {reason}' if reason else ''}"
+    ]
 
 
 def risks(current: ClusterTarget, target: ClusterTarget) -> list[Risk]:
     """Return the risk of a plan with an obstacle(), if that plan builds on a generation that is not good."""
-    if target.way_back is None or current.build.generation in (target.way_back.generation, target.build.generation):
+    if target.rollback_build is None or current.build.generation in (
+        target.rollback_build.generation,
+        target.build.generation,
+    ):
         return []
-    text = f"the plan gives up the way back to generation {target.way_back.number}, the last good one"
+    text = f"the plan gives up the rollback to generation {target.rollback_build.number}, the last good one"
     return [Risk(f"{text}. To keep it, roll back first", "proceed")]
 
 

@@ -1,4 +1,4 @@
-"""Save one namespace as one moment: its objects and its claims. Record each result for status."""
+"""Save one namespace as one restore point: its objects and its claims. Record each result for status."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from nodebake.protocol.types import Json
 
 from ..backup_store import bound_claims, catalog, lease, maintenance, objects, repair, series
 from ..backup_store.bound_claims import Claim
-from ..backup_store.index import Entry, Index, Instant, Moment
+from ..backup_store.index import Entry, Index, Instant, RestorePoint
 from ..backup_store.repository import Copy, Repository, RepositoryError, Taken
 from ..backup_store.session import Session, result_for
 from ..host import generations
@@ -101,7 +101,7 @@ class Saver:
         self._instant_problem = ""
         self._saving_objects = threading.Thread(target=self._save_objects)
         plan = generations.completed_plan(session.system)
-        self._moment = Moment(self._contents.next_run(), job.namespace, time.time(), plan, job.before)
+        self._point = RestorePoint(self._contents.next_run(), job.namespace, time.time(), plan, job.before)
 
     def run(self) -> Iterator[AnyOutcome]:
         """Yield each outcome. A claim whose copy has given way to a command has none."""
@@ -116,7 +116,7 @@ class Saver:
             yield InstantOutcome(self._job.namespace, self._instant_problem)
         if self._job.saves_objects:
             try:
-                if not self._moment.entries and not self._session.should_end.is_set():
+                if not self._point.entries and not self._session.should_end.is_set():
                     self._store([])
             except (AgentError, OSError) as error:
                 self._objects_problem = str(error)
@@ -130,7 +130,7 @@ class Saver:
             with masters.connect(self._session.system, lease.USER) as api:
                 collected = Collector(api, self._job.survey).collect(self._job.namespace)
             name = objects.save(self._contents.target, collected, self._job.verified)
-            self._moment = replace(self._moment, objects=name)
+            self._point = replace(self._point, objects=name)
             self._objects_problem = "; ".join(collected.gaps)
         except (AgentError, OSError) as error:
             self._objects_problem = str(error)
@@ -197,7 +197,7 @@ class Saver:
         tags = {"claim": claim.name, "uid": claim.uid, "node": instant.node_of(claim)}
         tags["directory"] = command.directory if command else ""
         entries = self._contents.index.entries()
-        siblings = {entry.repository for moment, entry in entries if moment.namespace == claim.namespace}
+        siblings = {entry.repository for point, entry in entries if point.namespace == claim.namespace}
         siblings.discard(repository.name)
         return Order(claim, repository, tags, self._parent(claim, repository), limit, tuple(sorted(siblings)))
 
@@ -206,13 +206,13 @@ class Saver:
         if not copies or schedule.needs_healing(self._contents, copies[-1]):
             return None
         entries = self._contents.index.entries()
-        return next(entry.taken for moment, entry in entries if (moment.run, entry.uid) == (copies[-1].run, claim.uid))
+        return next(entry.taken for point, entry in entries if (point.run, entry.uid) == (copies[-1].run, claim.uid))
 
     def _store(self, entries: list[Entry]) -> None:
-        """Add copies to the moment, and write the index."""
+        """Add copies to the restore point, and write the index."""
         self._saving_objects.join()
-        moment = replace(self._moment, entries=[*self._moment.entries, *entries])
-        consistent = [entry for entry in moment.entries if entry.taken.kind != claims.Kind.LIVE_FILES]
+        point = replace(self._point, entries=[*self._point.entries, *entries])
+        consistent = [entry for entry in point.entries if entry.taken.kind != claims.Kind.LIVE_FILES]
         has_all = len(consistent) == len(self._job.covered)
         if self._instant_problem or not has_all:
             relation = Instant.SEVERAL
@@ -220,18 +220,18 @@ class Saver:
             relation = Instant.COMMANDS
         else:
             relation = Instant.ONE
-        moment = replace(moment, is_whole=has_all and not self._objects_problem, instant=relation)
+        point = replace(point, is_whole=has_all and not self._objects_problem, instant=relation)
 
         def changed(index: Index) -> Index:
-            checked = {moment.namespace: time.time(), **index.checked}
+            checked = {point.namespace: time.time(), **index.checked}
             if any(entry.repository in index.damaged for entry in entries):
-                checked[moment.namespace] = 0  # the next check finishes the repair
+                checked[point.namespace] = 0  # the next check finishes the repair
             names = {entry.repository for entry in entries}
             awaited = [name for name in index.awaited if name not in names]
-            return replace(index.with_moment(moment), checked=checked, awaited=awaited)
+            return replace(index.with_point(point), checked=checked, awaited=awaited)
 
         self._contents.change(changed)
-        self._moment = moment
+        self._point = point
         for entry in entries:
             self._contents.files[entry.repository].add(f"snapshots/{entry.taken.snapshot}")
 
