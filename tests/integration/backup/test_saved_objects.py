@@ -106,7 +106,7 @@ def test_what_a_restore_needs_is_collected_and_nothing_that_changes_by_itself(ap
 def test_collectors_share_only_recent_answers_about_the_whole_cluster(api, monkeypatch):
     def collect(namespace):
         requests.reset_mock()
-        return titles(object_collector.Collector(api, survey).collect(namespace))
+        return titles(object_collector.Collector(api, survey.renewed()).collect(namespace))
 
     survey = object_collector.Survey()
     requests = Mock(wraps=api._request)

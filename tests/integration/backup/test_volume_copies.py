@@ -166,6 +166,29 @@ def test_a_run_saves_a_namespace_as_one_restore_point_that_plain_programs_can_re
     assert (keys / "DIRECTORY/data").read_bytes() == (directory / "data").read_bytes()
 
 
+def test_a_restore_point_has_all_objects_that_are_older_than_its_time(disk_site: Site, monkeypatch) -> None:
+    def save_and_create(*arguments):
+        if not created:
+            limits = "/api/v1/namespaces/second/limitranges"
+            cleanup.callback(disk_site.plane.admin.call, "DELETE", limits)
+            disk_site.plane.admin.call("POST", limits, {"metadata": {"name": "first-of-its-kind"}})
+            created.append(time.time())
+        return save_objects(*arguments)
+
+    created = []
+    save_objects = objects.save
+    for name in ("first/data", "second/data"):
+        disk_site.claim(name)
+    monkeypatch.setattr(save, "_SLOTS", 1)
+    monkeypatch.setattr(objects, "save", save_and_create)
+    with ExitStack() as cleanup:
+        list(save.save(disk_site.system, ["first/data", "second/data"]))
+    [point] = [point for point in disk_site.index().moments if point.namespace == "second"]
+    with backup_target.attached(disk_site.system) as target:
+        kinds = {item["kind"] for item in objects.load(target, point.objects).items}
+    assert "LimitRange" in kinds or point.time < created[0]
+
+
 def test_each_of_two_disks_gets_everything_and_status_speaks_of_the_attached_one(disk_site: Site) -> None:
     site = disk_site
     directory = site.claim("shop/files")

@@ -125,22 +125,27 @@ def namespaces(api: Api) -> list[Json]:
 
 
 class Survey:
-    """The recent answers about the whole cluster. The collectors of one run share them, from any thread.
+    """The answers about the whole cluster, which the collectors of a few seconds share, from any thread.
 
     Attributes:
+        began: No answer is older than this time. A restore point that uses the answers must not claim a later one.
         used: The kinds for which each namespace must ask, because the cluster has such objects or has not answered.
     """
 
     def __init__(self) -> None:
+        self.began = time.time()
         self.used: set[_Resource] = set()
-        self._answers: dict[Hashable, tuple[float, Any]] = {}
+        self._answers: dict[Hashable, Any] = {}
+
+    def renewed(self) -> Survey:
+        """Return this survey if it is at most ten seconds old, and otherwise a new one."""
+        return self if 0 <= time.time() - self.began <= _RECENT_S else Survey()
 
     def answer[T](self, subject: Hashable, ask: Callable[[], T]) -> T:
-        """Return the result of `ask`, or the one that the same subject has had at most ten seconds ago."""
-        now = time.monotonic()
-        if subject not in self._answers or now - self._answers[subject][0] > _RECENT_S:
-            self._answers[subject] = now, ask()
-        return cast(T, self._answers[subject][1])
+        """Return the result of `ask`, or the earlier result for the same subject."""
+        if subject not in self._answers:
+            self._answers[subject] = ask()
+        return cast(T, self._answers[subject])
 
 
 class Collector:

@@ -24,7 +24,7 @@ from ..kube.client import Api
 from . import copy_from_node, instant, schedule
 from .call_channel import Vote
 from .copy_from_node import Order
-from .object_collector import Collector
+from .object_collector import Collector, Survey
 from .schedule import Job
 
 log = logging.getLogger(__name__)
@@ -90,18 +90,20 @@ class Saver:
         session: The target.
         api: A client for this thread.
         job: The job.
+        survey: The answers that recent jobs share. Its time becomes that of the restore point.
     """
 
-    def __init__(self, session: Session, api: Api, job: Job) -> None:
+    def __init__(self, session: Session, api: Api, job: Job, survey: Survey) -> None:
         self._session = session
         self._contents = session.contents
         self._api = api
         self._job = job
+        self._survey = survey
         self._objects_problem = ""
         self._instant_problem = ""
         self._saving_objects = threading.Thread(target=self._save_objects)
         plan = generations.completed_plan(session.system)
-        self._point = RestorePoint(self._contents.next_run(), job.namespace, time.time(), plan, job.before)
+        self._point = RestorePoint(self._contents.next_run(), job.namespace, survey.began, plan, job.before)
 
     def run(self) -> Iterator[AnyOutcome]:
         """Yield each outcome. A claim whose copy has given way to a command has none."""
@@ -128,7 +130,7 @@ class Saver:
         self._objects_problem = "the work on them has ended unexpectedly"
         try:
             with masters.connect(self._session.system, lease.USER) as api:
-                collected = Collector(api, self._job.survey).collect(self._job.namespace)
+                collected = Collector(api, self._survey).collect(self._job.namespace)
             name = objects.save(self._contents.target, collected, self._job.verified)
             self._point = replace(self._point, objects=name)
             self._objects_problem = "; ".join(collected.gaps)

@@ -178,7 +178,8 @@ class _Running:
 def _run(opened: Session, jobs: Sequence[Job], due: Callable[[], list[Job]] = list) -> Iterator[AnyOutcome]:
     """Yield the outcomes of the jobs, and of those that become due meanwhile."""
     outcomes: queue.SimpleQueue[AnyOutcome] = queue.SimpleQueue()
-    waiting = _with_shared_answers(opened, jobs)
+    waiting = _with_verified_files(opened, jobs)
+    survey = Survey()
     running: dict[str, _Running] = {}
     first_jobs = {job.namespace for job in jobs}
     slow_namespaces: set[str] = set()
@@ -195,7 +196,9 @@ def _run(opened: Session, jobs: Sequence[Job], due: Callable[[], list[Job]] = li
                     scheduled_at = time.monotonic()
                 while waiting and _has_slot(running.values()):
                     job = waiting.pop(0)
-                    running[job.namespace] = _Running(pool.submit(_work, opened, job, outcomes.put), time.monotonic())
+                    survey = survey.renewed()
+                    future = pool.submit(_work, opened, job, survey, outcomes.put)
+                    running[job.namespace] = _Running(future, time.monotonic())
                 for namespace in [name for name, started in running.items() if started.future.done()]:
                     if running[namespace].is_long:
                         slow_namespaces.add(namespace)
@@ -211,25 +214,24 @@ def _run(opened: Session, jobs: Sequence[Job], due: Callable[[], list[Job]] = li
             raise
 
 
-def _with_shared_answers(opened: Session, jobs: Sequence[Job]) -> list[Job]:
-    """Ask once what each job would ask. Most namespaces still have the objects of their last restore point."""
+def _with_verified_files(opened: Session, jobs: Sequence[Job]) -> list[Job]:
+    """Read all saved objects at once. Most namespaces still have the objects of their last restore point."""
     last_files = {point.namespace: point.objects for point in opened.contents.index.moments}
     names = {last_files.get(job.namespace, "") for job in jobs if job.saves_objects} - {""}
     verified = objects.intact(opened.contents.target, names)
-    survey = Survey()
-    return [replace(job, survey=survey, verified=verified) for job in jobs]
+    return [replace(job, verified=verified) for job in jobs]
 
 
 def _has_slot(running: Collection[_Running]) -> bool:
     return len(running) < _MAX_JOBS and sum(not started.is_long for started in running) < _SLOTS
 
 
-def _work(opened: Session, job: Job, report: Callable[[AnyOutcome], None]) -> None:
+def _work(opened: Session, job: Job, survey: Survey, report: Callable[[AnyOutcome], None]) -> None:
     with masters.connect(opened.system, lease.USER) as api:
         if job.chosen or job.saves_objects:
             problem = job.mistake
             instant_problem = ""
-            for outcome in Saver(opened, api, job).run():
+            for outcome in Saver(opened, api, job, survey).run():
                 report(outcome)
                 if isinstance(outcome, ObjectsOutcome):
                     problem = outcome.problem or problem

@@ -20,7 +20,6 @@ from ..etcd import backup_target
 from ..host import generations
 from . import namespace_restores, object_collector
 from .copy_from_node import CloneOrder
-from .object_collector import Survey
 
 _RETRY_S = 3600
 
@@ -41,7 +40,6 @@ class Job:
         is_thorough: Read all data in that check, whether it is due or not.
         before: The number of the generation that an update is about to install, or None.
         clone_order: The clones that this update keeps, or None.
-        survey: The answers about the whole cluster, which the jobs of one run share.
         verified: The files of saved objects that this run has found intact.
     """
 
@@ -56,7 +54,6 @@ class Job:
     is_thorough: bool = False
     before: int | None = None
     clone_order: CloneOrder | None = None
-    survey: Survey | None = None
     verified: Collection[str] = ()
 
 
