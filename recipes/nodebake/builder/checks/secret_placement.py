@@ -331,5 +331,5 @@ def _decoded_key(pem: bytes) -> bytes:
 
 def _raise(violations: Sequence[tuple[str, str]], name: str) -> None:
     if violations:
-        remedy = 'remove the secret from the overlay or recipe; see "Secret placement" in recipes/docs/security.md'
+        remedy = 'remove the secret from the overlay or recipe; see "Secret placement" in .github/INTERNALS.md'
         raise BakeErrors([BakeError(problem, where=f"{name}:{path}", remedy=remedy) for path, problem in violations])

@@ -91,7 +91,7 @@ def test_the_volume_has_each_part_once_and_needs_no_mount(tmp_path: Path) -> Non
 
 def failing_step(folder: Path, content: bytes, fingerprint: str) -> int | None:
     (folder / "node.tar").write_bytes(content)
-    for step in runbook.steps("verify-an-artifact"):
+    for step in runbook.steps("check-a-tarball-by-hand"):
         done = subprocess.run(["sh", "-c", step.commands], cwd=folder, capture_output=True, text=True)
         if (done.stdout + done.stderr).strip() != "".join(step.promised).replace("FINGERPRINT", f"{fingerprint}  -"):
             return step.number
