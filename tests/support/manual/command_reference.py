@@ -69,12 +69,6 @@ def nodebake() -> str:
     for name, parser, summary in commands:
         if summary:
             paragraphs += _section(f"nodebake {name}", parser, summary)
-    internal = ", ".join(f"`{name}`" for name, _, summary in commands if not summary)
-    paragraphs += [
-        "### Internal commands",
-        "[Systemd units](files.md#machine-services) and other programs run these commands."
-        f" Do not run them by hand:\n{internal}.",
-    ]
     usage = "\n".join(re.findall(r"^#   (.+)$", FIRST_BOOT.read_text().partition("\n\n")[0], re.MULTILINE))
     paragraphs += [
         "### `first-boot`",
