@@ -24,7 +24,7 @@ class Disk:
         highest: The newest node files that the machine has had, also in an activation that has failed.
         os: The running slot, or "" if the machine has its own Linux.
         previous: The destination of `nodebake rollback`.
-        rollback_generation: The software with which the machine last left a target.
+        rollback_build: The software with which the machine last left a target.
         finished: The last generation that was finished while this control plane had it.
     """
 
