@@ -34,6 +34,7 @@ MACHINE = 'operatingSystem: {files: [{path: /etc/cifs, source: secrets/cifs, per
 DOWNLOADS = "downloads: {hosts: [{host: h.example, username: a, passwordFile: secrets/robot}]}\n"
 REGISTRY = "registries: [{host: r.example, username: a, passwordFile: ../registry, machinesPull: all}]\n"
 OBJECTS = "extraObjects: [apps]\n"
+IN_NAMESPACE = "{path: apps, namespace: kube-system}"
 LOGIN = "apps/login.secret.yaml"
 
 
@@ -146,13 +147,37 @@ def test_a_missing_manifest_is_removed_only_on_purpose(site: Site, capsys: pytes
     assert passwords(site.accept()) == passwords(site.build()) == ["hunter-1"]
 
 
-@pytest.mark.parametrize("entry", ["[]", "[moved]", "[{path: apps, namespace: kube-system}]"])
+@pytest.mark.parametrize("entry", ["[]", "[moved]", f"[{IN_NAMESPACE}]"])
 def test_a_changed_entry_does_not_lose_a_stored_manifest(site: Site, entry: str) -> None:
     clone = site.clone()
     clone.shell("cp -r apps moved")
     clone.edit("[apps]", entry)
     assert f"cannot drop {LOGIN}" in clone.error()
     assert passwords(clone.accept()) == []
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [("[apps]", f"[apps, {IN_NAMESPACE}]"), (f"[apps/names.yaml, {LOGIN}]", f"[{IN_NAMESPACE}]")]
+)
+def test_another_namespace_does_not_get_a_directory_without_its_stored_manifest(
+    site: Site, before: str, after: str
+) -> None:
+    site.edit("[apps]", before)
+    site.build()
+    clone = site.clone()
+    clone.edit(before, after)
+    assert f"cannot drop {LOGIN}" in clone.error()
+    assert passwords(clone.accept()) == passwords(clone.build()) == []
+
+
+def test_a_directory_with_only_ignored_manifests_needs_the_store(site: Site) -> None:
+    site.write("private/.gitignore", "*\n!.gitignore\n")
+    site.shell(f"mv {LOGIN} private")
+    site.write("ha.yaml", FILE + "extraObjects: [private]\n")
+    site.build("helmCharts")
+    [key] = site_key.directory().glob("*.key")
+    key.unlink()
+    assert f"{key}: cannot decrypt the secret store: its key is missing" in site.clone().error()
 
 
 def test_a_directory_moves_with_its_files(site: Site) -> None:
@@ -201,6 +226,18 @@ def test_a_stored_file_serves_only_its_own_setting(site: Site, old: str, new: st
 def test_another_download_host_gets_no_stored_password(site: Site, old: str, new: str) -> None:
     clone = site.clone()
     clone.edit(old, new)
+    with pytest.raises(BakeError, match="No such file"):
+        credentials(clone.open().cluster.download_hosts[0])
+
+
+def test_a_mistyped_download_host_does_not_lose_its_password(site: Site) -> None:
+    clone = site.clone()
+    clone.edit("h.example", "typo.example")
+    clone.build()
+    clone.edit("typo.example", "h.example")
+    assert credentials(clone.build().cluster.download_hosts[0]) == ("a", "hunter-robot")
+
+    clone.build("file:secrets/robot")
     with pytest.raises(BakeError, match="No such file"):
         credentials(clone.open().cluster.download_hosts[0])
 

@@ -49,6 +49,11 @@ def manifests_in(
     return files, [_warning(path) for path in entries if not (_is_manifest(path) or _NO_OBJECTS.fullmatch(path.name))]
 
 
+def has_manifest(folder: Path) -> bool:
+    """Return whether this host has a manifest in a folder. A clone may have only the folder's .gitignore."""
+    return any(map(_is_manifest, folder.rglob("*")))
+
+
 def _is_manifest(path: Path) -> bool:
     return path.suffix.lower() in _SUFFIXES and not path.name.startswith(".")
 

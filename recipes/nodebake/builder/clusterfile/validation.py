@@ -39,7 +39,7 @@ from nodebake.builder.clusterfile import (
 )
 from nodebake.builder.clusterfile.locations import Document
 from nodebake.builder.clusterfile.machine_rules import MachineRules
-from nodebake.builder.clusterfile.manifest_folders import manifests_in
+from nodebake.builder.clusterfile.manifest_folders import has_manifest, manifests_in
 from nodebake.builder.clusterfile.reachability import Machine, first_of_each_entry
 from nodebake.builder.clusterfile.schema import (
     MAX_WORKERS,
@@ -882,7 +882,7 @@ class _Rules:
             names = [entry.path]
             folder = self._resolve(entry.path, *loc)
             setting = f"extraObjects, namespace {entry.namespace}" if entry.namespace else "extraObjects"
-            stored = self._stored_in(setting, entry.path, loc)
+            stored = self._stored_in(entry.path, loc)
             if is_folder := bool(stored) or folder.is_dir():
                 try:
                     files, warnings = manifests_in(folder, self.document.file, stored)
@@ -895,12 +895,12 @@ class _Rules:
                 if path := self._secret_file(setting, name, *loc, is_in_directory=is_folder):
                     yield ManifestFile(path, entry.namespace, tuple(entry.ignore_images))
 
-    def _stored_in(self, setting: str, text: str, loc: Loc) -> list[Path]:
-        """Return the files that the secret store has for a setting below a directory, which may be missing."""
+    def _stored_in(self, text: str, loc: Loc) -> list[Path]:
+        """Return the manifests that the secret store has below a directory, which may be missing."""
         folder = self._resolve(text, *loc)
         top = Path(self._name(text, loc))
-        files = {} if folder.is_file() else self._stored(text, loc, is_needed=not folder.exists())
-        names = [Path(name) for name, file in files.items() if setting in file.settings]
+        files = {} if folder.is_file() else self._stored(text, loc, is_needed=not has_manifest(folder))
+        names = {Path(name) for name in files for setting in files[name].settings if setting.startswith("extraObjects")}
         return [folder / name.relative_to(top) for name in names if top in name.parents]
 
     def _charts(self) -> Iterator[HelmChart]:
@@ -977,6 +977,8 @@ class _Rules:
             return named.path
         other = None if named.path.exists() else self._stored(text, loc, is_needed=True).get(named.name)
         if other and other.settings:
+            if is_in_directory:
+                return None  # stored_files.check() stops a build
             problem = f"cannot read {text}: the secret store has this file only for {' and '.join(other.settings)}"
             remedy = f"Undo your change, run `doit reveal {os.path.relpath(named.path)}`, and repeat the change."
             self.error(problem, remedy, *loc)

@@ -83,7 +83,7 @@ def missing_in_clones(build: Build, stored: frozenset[str]) -> list[NamedFile]:
         stored: The names of the files that the store has. Only a commit ends that, because hosts differ in their rules.
     """
     cluster = build.cluster
-    files = [file for file in dict.fromkeys(cluster.named_files) if _is_readable(file.path)]
+    files = [file for file in dict.fromkeys(cluster.named_files) if is_readable(file.path)]
     if not files:
         return []
     tracked = _tracked_files(cluster.file.resolve().parent) if shutil.which("git") else set()
@@ -105,8 +105,8 @@ def missing_in_clones(build: Build, stored: frozenset[str]) -> list[NamedFile]:
     return list(filter(is_missing, files))
 
 
-def _is_readable(path: Path) -> bool:
-    """Return False for a password of downloads.hosts that this host lacks, or that is a pipe."""
+def is_readable(path: Path) -> bool:
+    """Return False for a pipe, and for a missing file that the store does not have for this setting."""
     return isinstance(path, StoredPath) or (path.is_file() and os.access(path, os.R_OK))
 
 

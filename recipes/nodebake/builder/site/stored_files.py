@@ -102,8 +102,12 @@ def keep(build: Build) -> None:
             file = StoredFile([], content, time.time_ns(), sorted(replaced - {_digest(data)}))
         settings = sorted({use.setting for use in uses})
         new[name] = replace(file, settings=settings, is_in_directory=all(use.is_in_directory for use in uses))
+    unread = {file.name for file in _unread(build) if _word(file.name) not in build.host.accepted}
     for name in sorted(old.keys() - kept.keys()):
         file = old[name]
+        if name in unread:  # a build that downloads nothing needs no password, even with a mistake in downloads.hosts
+            new[name] = file
+            continue
         if file.settings:
             build.host.progress.note(f"Removed the secret store's copy of {name}. Earlier commits still have it.")
         # The file on a colleague's host would otherwise bring the Secret back.
@@ -152,10 +156,12 @@ def _outdated(build: Build) -> Iterator[BakeError]:
 def _lost(build: Build) -> Iterator[BakeError]:
     """Yield an error for each stored manifest whose directory was renamed or removed, or has another namespace."""
     kept = _kept(build)
+    unread = {file.name for file in _unread(build) if file.is_in_directory}
     for name, file in _stored(build).items():
-        if name in kept or _word(name) in build.host.accepted:
+        if _word(name) in build.host.accepted:
             continue
-        if _is_missing_from_directory(build, name, file) and not _has_moved(build, file):
+        is_dropped = name not in kept and _is_missing_from_directory(build, name, file) and not _has_moved(build, file)
+        if is_dropped or name in unread:
             yield BakeError(
                 f"cannot drop {name}: only the secret store has it, and its entry in extraObjects has changed",
                 where=build.cluster.file,
@@ -220,6 +226,11 @@ def _kept(build: Build) -> dict[str, list[NamedFile]]:
     for file in () if build.scratch else secret_files.missing_in_clones(build, stored):
         kept.setdefault(file.name, []).append(file)
     return kept
+
+
+def _unread(build: Build) -> list[NamedFile]:
+    """Return the uses of files that get no content from this host or from the store."""
+    return [file for file in build.cluster.named_files if not secret_files.is_readable(file.path)]
 
 
 def _stored(build: Build) -> dict[str, StoredFile]:
