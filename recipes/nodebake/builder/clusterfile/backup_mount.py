@@ -14,12 +14,16 @@ from nodebake.protocol.machine.data_disks import mount_unit
 
 LOC: Final = ("kubernetes", "etcd", "backupTarget")
 _TAGS: Final = ("LABEL", "PARTLABEL", "PARTUUID", "UUID")  # of fstab(5)
+_GUID: Final = re.compile(r"\w{8}(-\w{4}){3}-\w{12}")  # the shorter IDs of FAT and NTFS do have capitals
 
 
 def disk(text: str) -> str:
     """Parse the name of a file system, and return its link in /dev."""
     tag, _, value = text.partition("=")
-    link = f"/dev/disk/by-{tag.lower()}/{value}" if tag in _TAGS else text
+    value = value.strip('"')  # as blkid prints it
+    if tag.upper().endswith("UUID") and _GUID.fullmatch(value):
+        value = value.lower()  # gdisk prints capitals, but udev's links have none
+    link = f"/dev/disk/by-{tag.lower()}/{value}" if tag.upper() in _TAGS else text
     if not re.fullmatch(r"/dev/(disk/by-(id|label|partlabel|partuuid|path|uuid)|mapper)/[^/]+", link):
         remedy = "Write LABEL=NAME or UUID=ID, as `lsblk --fs` shows them, or a link in /dev/disk/by-id."
         raise Malformed("this name may not refer to the same disk on each boot", remedy)
@@ -72,13 +76,18 @@ def findings(cluster: Cluster) -> Iterator[Finding]:
         yield Finding(problem, remedy, (*LOC, key), Kind.MISSING_PROGRAM, "backupTarget")
 
 
+def units_of_path(path: str) -> tuple[str, str]:
+    """Return the names of a path's mount unit and of its automount unit."""
+    unit = mount_unit(path)
+    return unit, f"{unit.removesuffix('.mount')}.automount"
+
+
 def _mounts(system: MachineSettings | None, path: str) -> bool:
     """Return whether a machine has a data disk at the path, or a mount unit that an enabled unit starts."""
     if system is None:
         return False
-    unit = mount_unit(path)
+    unit, automount = units_of_path(path)
     texts = "\n".join(file.data.decode("latin-1") for name in system.units for file in system.files_of(name))
     required = " ".join(re.findall(r"(?m)^(?:BindsTo|(?:Requires|Wants)(?:MountsFor)?) *=(.*)", texts)).split()
-    automount = f"{unit.removesuffix('.mount')}.automount"
     is_started = not {unit, automount, path}.isdisjoint([*system.units, *required])
     return (system.defines(unit) and is_started) or any(item.mount_point == path for item in system.disks)

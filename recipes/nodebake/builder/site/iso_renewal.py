@@ -9,6 +9,7 @@ from dataclasses import replace
 from datetime import datetime
 from functools import cache
 
+from nodebake.builder.clusterfile.backup_mount import units_of_path
 from nodebake.builder.credentials.registry_login import credentials
 from nodebake.builder.credentials.store import Life
 from nodebake.builder.model.cluster import Cluster, Node
@@ -19,7 +20,6 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.site.fingerprint import digest
 from nodebake.builder.sources.components import versions_of
 from nodebake.builder.sources.debian.versions import debian_versions
-from nodebake.protocol.machine.data_disks import mount_unit
 from nodebake.protocol.updates.facts import Topic
 from nodebake.protocol.versions import NODEBAKE_VERSION, minor
 
@@ -67,8 +67,9 @@ def _before_catch_up(cluster: Cluster, node: Node) -> Node:
         network = node.network._replace(gateway=None, nameservers=(), search=(), routes=())
         node = node._replace(network=network, site_address=None)
     system = node.system or MachineSettings()
-    mount = system.files_of(mount_unit(target.path)) if target and target.path else ()
-    system = replace(system, files=tuple(mount), sysctls=(), units=())
+    mounts = units_of_path(target.path) if target and target.path else ()
+    files = tuple(file for unit in mounts for file in system.files_of(unit))
+    system = replace(system, files=files, sysctls=(), units=tuple(unit for unit in mounts if unit in system.units))
     node = node._replace(name="", network=node.network._replace(addresses=()), ipv6=None, system=system)
     return node._replace(labels=(), taints=(), storage=None, volumes=(), kubelet_config="")
 

@@ -13,6 +13,7 @@ from nodebake.protocol import paths
 from tests.support.builder import artifacts, cluster_files
 
 DISK = "/dev/disk/by-id/usb-Backup_1-0:0"
+UUID = "3f1b2c4d-0000-4000-8000-123456789abc"
 INSTALL = "[Install]\nWantedBy=multi-user.target\n"
 UNITS = {
     "mnt-backups.mount": f"[Mount]\nWhat=LABEL=a\nWhere=/mnt/backups\n{INSTALL}",
@@ -91,6 +92,22 @@ def test_one_control_plane_must_have_the_unit(folder: Path, role: str, expected:
 def test_the_disk_and_the_path_have_no_second_use(folder: Path, target: str, system: str, problem: str) -> None:
     [(line, _, message, _)] = cluster_files.errors(folder, site(target, system))
     assert line == 6 and problem in message
+
+
+@pytest.mark.parametrize(
+    ("name", "link"),
+    [
+        ('LABEL="Backups"', "by-label/Backups"),
+        ("label=Backups", "by-label/Backups"),
+        (f"UUID={UUID.upper()}", f"by-uuid/{UUID}"),
+        (f'PARTUUID="{UUID.upper()}"', f"by-partuuid/{UUID}"),
+        ("UUID=A1B2-C3D4", "by-uuid/A1B2-C3D4"),  # exFAT
+        (f"LABEL={UUID.upper()}", f"by-label/{UUID.upper()}"),
+    ],
+)
+def test_a_disk_as_blkid_or_gdisk_prints_it_gets_the_link_of_udev(folder: Path, name: str, link: str) -> None:
+    target = cluster_files.load(folder, site(f"disk: '{name}'")).backup_target
+    assert target and target.disk == f"/dev/disk/{link}"
 
 
 def test_a_share_needs_a_port_and_a_client(folder: Path) -> None:

@@ -113,6 +113,18 @@ def test_a_reinstalled_site_must_find_its_backups(host: Host) -> None:
     assert after() == "control-1"
 
 
+@pytest.mark.parametrize("unit", ["mnt-backups.mount", "mnt-backups.automount"])
+def test_a_reinstalled_site_must_start_the_operators_mount(tmp_path: Path, unit: str) -> None:
+    host = Host(tmp_path)
+    entries = []
+    for name in ("mnt-backups.mount", "mnt-backups.automount"):
+        host.file(name, "[Install]\nWantedBy=multi-user.target\n")
+        entries.append(f"{{path: /etc/systemd/system/{name}, source: {name}}}")
+    text = merged(SITE, backup_target("path: /mnt/backups"), f"operatingSystem: {{files: [{', '.join(entries)}]}}")
+    renewed(host, text)
+    assert renewed(host, merged(text, f"operatingSystem: {{units: [{unit}]}}"), since=1) == "control-1"
+
+
 def test_a_machine_is_new_until_the_cluster_has_its_generation(host: Host) -> None:
     later = merged(GROWN, "kubelet: {maxPods: 90}")
     assert renewed(host, GROWN) == renewed(host, later) == "worker-2"
