@@ -34,7 +34,8 @@ def find(manifests: Sequence[Manifest], chart_versions: Mapping[str, str]) -> di
     for manifest in (*controllers.that_may_create(manifests, controllers.PODS), *controllers.injectors(manifests)):
         images = sorted(kinds.texts_at(kinds.pod_template(manifest.content), "spec", "containers", "image"))
         if not any(map(_DEPLOYERS.search, images)):
-            tags = [image.tag or image.digest.removeprefix("sha256:")[:12] for image in map(parse, images)]
+            names = map(parse, images)  # a digest decides, even behind a tag that never changes
+            tags = [part for name in names for part in (name.tag, name.digest.removeprefix("sha256:")[:12])]
             version = "+".join(dict.fromkeys(filter(None, (chart_versions.get(manifest.release), *tags))))
             places[f"{effect.title(manifest.content).replace(' ', '/')}@{version}"] = str(manifest.where)
     return places

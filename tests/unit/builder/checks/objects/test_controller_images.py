@@ -65,6 +65,13 @@ def test_a_proof_is_for_one_version_of_the_chart_and_of_the_image(tmp_path: Path
     assert [warning.subject.partition("@")[2] for warning in warnings] == ["2.0.1+1.0", "2.0.0+1.1"]
 
 
+@pytest.mark.parametrize(("tag", "version"), [("", ""), (":latest", "latest+")])
+def test_another_digest_is_another_version(tag: str, version: str) -> None:
+    for digit in "ab":
+        operator = deployment(image=f"team/operator{tag}@sha256:{digit * 64}")
+        assert find(operator, *OPERATOR[1:]) == [f"Deployment/shop/operator@{version}{digit * 12}"]
+
+
 @pytest.mark.parametrize(("suffix", "matches"), [("", True), ("@1.0", True), ("@0.9", False)])
 def test_an_acknowledgement_may_name_the_version(tmp_path: Path, suffix: str, matches: bool) -> None:
     cluster = samples.ha(acknowledged_warnings=(f"unknown-images:Deployment/shop/operator{suffix}",))
