@@ -19,6 +19,7 @@ _NAME: Final = re.compile(rf"[\w./-]*(?:{NAME_ENDING})", re.IGNORECASE)
 _ASSIGNMENT: Final = re.compile(
     r"""^[ \t]*(?:export |- )?"?([\w.-]+)"?[ \t]*(?:=|: )[ \t]*["']?([^\s"']+)["',]*$""", re.M
 )
+_LIST_IN_UNIT: Final = re.compile(r"^[ \t]*(?:Environment|Options)[ \t]*=(.*)", re.M)  # of assignments, for systemd
 _PLACEHOLDER: Final = re.compile(
     r"\{\{|\$[{(]|\$__|%\(|^(?:\$[A-Z_]+|\$[a-z_]+|<.*>|%.*%|%s|\*+|\.\.\.|\{\w*\})$"
     r"|^(?:/[\w.-]+){2,}$|^[a-z+]+://|^(?:vault|env|file):|^ENC\[|^[A-Z_]*(?:PASSWORD|SECRET|TOKEN)$"
@@ -73,6 +74,10 @@ def in_file(text: str) -> Iterator[Finding]:
     """Yield the secrets in a configuration file or script of any format."""
     yield from _in_lines(text)
     yield from in_yaml(text)
+    for match in _LIST_IN_UNIT.finditer(text):
+        line = text.count("\n", 0, match.start()) + 1
+        for setting in re.split(r"[\s,]+", match[1]):
+            yield from _in_text(setting, line)
 
 
 def _in_document(text: str) -> list[Finding]:

@@ -238,6 +238,11 @@ def test_a_machines_secret_file_needs_permissions_and_stays_out_of_git(
     [
         ("hunter2\n", 0o644, "0600", True),
         ("password=hunter2\n", 0o644, "0644", True),
+        ("[Mount]\nOptions=username=backup,password=hunter2,vers=3\n", 0o644, "0644", True),
+        ("[Service]\nEnvironment=DB_PASSWORD=hunter2\n", 0o644, "0644", True),
+        ('[Service]\nEnvironment="LANG=C" "API_TOKEN=hunter2"\n', 0o644, "0644", True),
+        ("[Mount]\nOptions=credentials=/etc/cifs,vers=3\n#Options=password=example\n", 0o644, "", False),
+        ("[Service]\nEnvironment=PASSWORD_FILE=/etc/login TOKEN=${OTHER}\n", 0o644, "", False),
         ("Welcome\n", 0o600, "0644", False),
         ("%admins ALL=(ALL) NOPASSWD: ALL\n", 0o644, "0440", False),
         ("PasswordAuthentication no\npassword_file = /etc/a/b\n# password=example\n", 0o644, "", False),
