@@ -7,13 +7,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.backup import choice, node_client
+from nodebake.agent.backup import choice, downtime, machine_restores, node_client
 from nodebake.agent.backup.machine_restores import Progress
 from nodebake.agent.backup_store import bound_claims
 from nodebake.agent.backup_store.bound_claims import Claim
 from nodebake.agent.restore.machine.placement import Placement
-from nodebake.agent.restore.machine.plan import Options, Planner
+from nodebake.agent.restore.machine.plan import Case, Options, Plan, Planner, Step
 from nodebake.agent.restore.machine.users import Users, claims_of
+from nodebake.agent.restore.machine.work import Work
 from nodebake.agent.volumes.directory import LocalVolume
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
@@ -142,6 +143,27 @@ def test_a_volume_that_cannot_move_is_not_overlooked(
     api.call = lambda *_, **__: node("a")
     plan = Planner(Mock(), api, Options("a"), Progress(), ExitStack()).plan()
     assert plan.remaining == (["shop/db"] if stays else [])
+
+
+@pytest.mark.parametrize("reason", ["obstacle", "awaits"])
+def test_a_repeated_run_reports_no_data_for_a_claim_that_it_leaves_empty(
+    monkeypatch: pytest.MonkeyPatch, reason: str
+) -> None:
+    options = Options("a")
+    held = ["shop/filled", "shop/lost"]
+    monkeypatch.setattr(machine_restores, "read", lambda _: {"a": Progress(held=held)})
+    monkeypatch.setattr(machine_restores, "write", lambda *_: Progress(held=held))
+    monkeypatch.setattr(downtime, "unfinished", lambda _: dict.fromkeys(held, options.hold))
+    monkeypatch.setattr(downtime, "begin", Mock())
+    monkeypatch.setattr(downtime, "end", Mock())
+    step = Step(Claim("shop/lost", {}, {}, [], Mock()), VOLUME)
+    if reason == "obstacle":
+        step.obstacle = "you have left it out"
+    else:
+        step.awaits = options.hold
+    work = Work(Mock(), options, Progress(held=held))
+    work.carry_out(Plan(Case.EMPTY, [step], [] if step.obstacle else [[step]]))
+    assert work.restored == ["shop/filled"]
 
 
 def workload(name: str, *claims: str, **spec: object) -> Json:

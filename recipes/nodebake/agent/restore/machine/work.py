@@ -68,7 +68,7 @@ class Work:
             self._progress.boot_id = None
             self._store()
         if plan.case == Case.EMPTY:
-            self._restore_in_place([step for group in plan.groups for step in group if not step.awaits])
+            self._restore_in_place(plan)
             return
         if plan.case == Case.LIVING:  # an interrupted run may have stopped the pods of claims that now stay
             staying = [step.claim for step in plan.steps if step.obstacle]
@@ -116,7 +116,8 @@ class Work:
             self._progress.places.remove(place)
         self._store()
 
-    def _restore_in_place(self, steps: Sequence[Step]) -> None:
+    def _restore_in_place(self, plan: Plan) -> None:
+        steps = [step for group in plan.groups for step in group if not step.awaits]
         names = [step.claim.name for step in steps]
         holds = downtime.unfinished(self._api)
         self._progress.held = sorted({*names, *(name for name in self._progress.held if holds.get(name) == self._hold)})
@@ -131,7 +132,9 @@ class Work:
             except AgentError as error:
                 self._fail([step], error)
         downtime.end(self._api, self._progress.held)
-        self.restored += [name for name in self._progress.held if name not in self.failed]
+        # An interrupted run may have held a claim that this run leaves without data.
+        still_lost = {*self.failed, *(step.claim.name for step in plan.steps if step.obstacle or step.awaits)}
+        self.restored += [name for name in self._progress.held if name not in still_lost]
         self._progress.held = []
         self._store()
 
