@@ -83,7 +83,8 @@ def _without_addresses(network: Mapping[str, Any]) -> dict[str, Any]:
 
 def _names(settings: Settings, cards: Sequence[Interface], choices: Choices) -> dict[str, str]:
     """Return netplan ID -> the kernel's name, for the interfaces that get an address."""
-    names = {identifier: identifier for identifier in settings.addresses}
+    tunnels = settings.network.get("tunnels", {})  # they carry nothing while the machine has no address
+    names = {identifier: identifier for identifier in settings.addresses if identifier not in tunnels}
     for identifier in names.keys() & settings.network["ethernets"]:
         match = settings.network["ethernets"][identifier].get("match", {"name": identifier})
         selector = choices.interfaces.get(identifier)

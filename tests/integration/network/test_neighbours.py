@@ -197,3 +197,25 @@ def test_status_names_silence_only_if_the_machine_has_a_problem(room: Room, syst
     assert room.server.call(first_boot, system) == (0, "")
     assert room.server.call(status, system, []) == ""
     assert "check the cable and the VLAN" in room.server.call(status, system, ["etcd waits"])
+
+
+def test_a_network_without_arp_is_not_taken_for_a_wrong_cable(room: Room, system: System) -> None:
+    """The TUN device stands for WireGuard or InfiniBand. Linux answers for such an address on its Ethernet too."""
+    room.cable(control=[11])
+    room.server.run("ip tuntap add tunnel mode tun; ip link set tunnel up; ip address add 10.88.8.12/24 dev tunnel")
+    card = system.path("/sys/class/net/eno1")
+    write_atomic(card / "device", "")
+    write_atomic(card / "addr_assign_type", "0")
+    results = room.server.call(first_boot, system), room.server.call(status, system, ["etcd waits"])
+    room.server.run("ip link delete tunnel")
+    assert results == ((0, ""), "")
+
+
+def test_a_tunnel_is_left_to_first_boot(room: Room, tmp_path: Path) -> None:
+    """It carries nothing before the machine has its addresses."""
+    devices = "{ethernets: {eno1: {}}, tunnels: {overlay: {mode: gretap, local: 10.9.0.21, remote: 10.9.0.11}}}"
+    settings = f"machineNetwork: {{interface: overlay, netplan: {devices}}}"
+    extra = "extraNetworks: [{subnet: 10.9.0.0/24, firstAddress: 10.9.0.21, interface: eno1}]"
+    room.cable(control=[11])
+    text = TEXT.replace("count: 1", f"count: 1, {settings}, {extra}")
+    assert room.install(tmp_path, text, "worker-1") == INSTALLS

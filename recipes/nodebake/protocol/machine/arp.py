@@ -17,6 +17,7 @@ BROADCAST = "ff:ff:ff:ff:ff:ff"
 INTERFACES = Path("/sys/class/net")
 Answers = dict[str, set[str]]  # IP address -> the MAC addresses that have answered
 
+_ETHERNET = "1"  # ARPHRD_ETHER in linux/if_arp.h
 _ETHERTYPE = 0x0806
 _PACKET = struct.Struct("!8s6s4s6s4s")  # RFC 826: header, and both addresses of the sender and of the target
 _REQUEST = bytes.fromhex("0001 0800 06 04 0001")
@@ -24,6 +25,13 @@ _REPLY = bytes.fromhex("0001 0800 06 04 0002")
 _ROUNDS = 3
 _INTERVAL_S = 0.08  # with ARP inspection, Cisco's switches disable a port that sends over 15 packets in a second
 _LAST_ANSWER_S = 0.1
+
+
+def can_ask(interface: str) -> bool:
+    """Return False for an interface that cannot carry these probes, as with WireGuard or InfiniBand."""
+    with suppress(OSError):
+        return (INTERFACES / interface / "type").read_text().strip() == _ETHERNET
+    return True  # a bond or a VLAN may not exist yet
 
 
 def ask(interface: str, targets: Mapping[str, str], size: int = 0) -> Answers:

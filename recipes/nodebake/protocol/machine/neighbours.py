@@ -56,6 +56,8 @@ class Segment:
 
     def check(self, interface: str, cards: Iterable[str]) -> list[Finding]:
         """Return what is wrong behind an interface. If an answer is missing, ask on the other `cards` with a link."""
+        if not arp.can_ask(interface):
+            return []
         answers = self._ask(interface)
         findings = [*self._taken_addresses(answers), *self._small_mtu(interface, answers)]
         is_silent = not any(answers[address] for address in self._landmarks)
@@ -118,5 +120,5 @@ class Segment:
         # The peer may have been powered off just now, or a switch may drop all padded probes.
         if peers := [peer for peer, macs in arp.ask(interface, silent, DEFAULT_MTU).items() if macs]:
             problem = f"packets of {DEFAULT_MTU} bytes reach {', '.join(peers)}, but packets of {mtu} bytes do not"
-            remedy = "allow jumbo frames on the switches, or give all machines a smaller machineNetwork.mtu"
+            remedy = "allow jumbo frames on the switches and on those machines, or set a smaller machineNetwork.mtu"
             yield Finding(Fault.SMALL_MTU, problem, remedy)
