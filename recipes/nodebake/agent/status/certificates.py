@@ -132,13 +132,14 @@ def _check_dates(system: System, path: str, start: str, end: str, subject: str, 
     except (ValueError, OverflowError):
         return Certificate(path, subject, problem="is damaged: its validity dates cannot be read")
     action = _action(path)
+    period = _warning_period(system, path, not_after - not_before)
     problem = None
     warning = None
     if not_after <= now:
         problem = f"expired on {not_after:%Y-%m-%d %H:%M} UTC. {_RENEWAL}"
     elif not_before > now:
         problem = f"is not valid before {not_before:%Y-%m-%d %H:%M} UTC. Check the clock of this machine: timedatectl"
-    elif not_after - now < _warning_period(system, path, not_after - not_before):
+    elif not_after - now < period and not _ends_with_ca(system, path, not_after):
         warning = f"expires on {not_after:%Y-%m-%d %H:%M} UTC. {_RENEWAL}"
     if path.startswith(_OPTIONAL):
         return Certificate(path, subject, not_before, not_after, warning=problem or warning, action=action)
@@ -154,6 +155,11 @@ def _warning_period(system: System, path: str, lifetime: timedelta) -> timedelta
     if _action(path) in (deadlines.UPDATE, deadlines.ROTATE) and validity(system, "LEAF") >= _LONG_VALIDITY:
         return _SHUTDOWN + WARNING_PERIOD
     return WARNING_PERIOD
+
+
+def _ends_with_ca(system: System, path: str, not_after: datetime) -> bool:
+    """Return whether no renewal can extend the kubelet's certificate. The CA has its own warning."""
+    return path == paths.KUBELET_CERTIFICATE and not_after == expiry(system.read(paths.KUBERNETES_CA) or b"")
 
 
 def _action(path: str) -> str | None:

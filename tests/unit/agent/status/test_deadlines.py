@@ -67,3 +67,13 @@ def test_a_warning_leaves_time_for_a_year_without_power(
     for days in (first_days, first_days + 1):
         write_atomic(system.path(path), pem(days))
         assert bool(certificates.warnings(certificates.check_all(system, NOW))) == (days == first_days)
+
+
+@pytest.mark.parametrize(("days", "is_warned"), [(400, False), (89, True)])
+def test_a_worker_is_not_warned_early_about_the_end_of_its_ca(tmp_path: Path, days: int, is_warned: bool) -> None:
+    """No certificate outlasts its CA, so with a short `validity.ca` even a new one would get a warning."""
+    system = System(tmp_path)
+    write_atomic(system.path(paths.SETTINGS_ENV), "KUBELET_VALIDITY_DAYS=730")
+    for path in (paths.KUBELET_CERTIFICATE, paths.KUBERNETES_CA):
+        write_atomic(system.path(path), pem(days))
+    assert bool(certificates.warnings(certificates.check_all(system, NOW))) == is_warned
