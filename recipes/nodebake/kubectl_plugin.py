@@ -312,6 +312,7 @@ class Kubectl:
         self._contexts: list[str] = []  # the first is in use
         self._proxy: Any = None
         self._has_answered = False  # since the proxy's start
+        self._has_helper = False  # the kubeconfig names a program that provides the credentials
         self.certificate = b""  # the client's, in DER
 
     @property
@@ -329,9 +330,17 @@ class Kubectl:
         self._use([])  # the proxy starts while the next kubectl runs
         config = json.loads(self.run("read the kubeconfig", "config", "view", "--raw", "--output=json"))
         named = [option.partition("=")[2] for option in self._options if option.startswith("--context=")]
-        self.certificate = client_certificate(config, named[-1] if named else config.get("current-context"))
+        user = user_of(config, named[-1] if named else config.get("current-context"))
+        self.certificate = to_der(user.get("client-certificate-data", ""))
+        self._has_helper = "exec" in user
         if not named:
             self._contexts = cluster_contexts(config)
+
+    def log_in(self) -> None:
+        """Let a credential helper prompt and remember its result. The proxy has no terminal, and waits only briefly."""
+        if self._has_helper:
+            command = [*self.command, f"--request-timeout={REQUEST_S}s", "get", "--raw=/version"]
+            subprocess.run(command, stdout=subprocess.DEVNULL)
 
     def clusters(self) -> Iterator[tuple[str, dict[str, str]]]:
         """Yield the name of each context in use, and what a client needs to find and verify its API server."""
@@ -433,11 +442,11 @@ def cluster_contexts(config: Any) -> list[str]:
     return sorted(names, key=lambda name: name != current)
 
 
-def client_certificate(config: Any, context: str) -> bytes:
-    """Return the certificate that a kubeconfig embeds for a context in DER, or b""."""
+def user_of(config: Any, context: str) -> Any:
+    """Return the credentials of a kubeconfig's context, or {}."""
     names = [item["context"]["user"] for item in config.get("contexts") or () if item["name"] == context]
     users = [item["user"] for item in config.get("users") or () if item["name"] in names]
-    return to_der(users[0].get("client-certificate-data", "")) if users else b""
+    return users[0] if users else {}
 
 
 def to_der(data: str) -> bytes:
@@ -775,6 +784,8 @@ def rollout_states(kubectl: Kubectl) -> Iterator[tuple[Any, str]]:
         try:
             data = kubectl.get(ROLLOUT)["data"]
         except PluginError as error:
+            if "getting credentials" in str(error):  # those of a helper have expired
+                kubectl.log_in()
             refusals = refusals + 1 if NO_ACCESS.search(str(error)) else 0
             if refusals == REFUSALS:
                 log(
@@ -1152,6 +1163,7 @@ def main() -> int:
     kubectl = Kubectl(arguments.kubectl)
     try:
         kubectl.load_contexts()
+        kubectl.log_in()
         if kubectl.is_reader:
             return show_published(kubectl, arguments)
         if arguments.command == "grant":

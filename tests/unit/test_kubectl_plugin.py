@@ -114,6 +114,15 @@ def test_only_lasting_refusals_ask_for_the_new_kubeconfig(
         assert capsys.readouterr().err.count("waiting for access") == (refusals >= plugin.REFUSALS)
 
 
+def test_a_credential_helper_may_prompt_again_during_a_rollout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("time.sleep", Mock())
+    errors = map(plugin.PluginError, ["connection refused", "getting credentials: exec: executable a failed"])
+    data = {"rollout": json.dumps(RUNNING.document()), "message": ""}
+    kubectl = Mock(get=Mock(side_effect=[*errors, {"data": data}]))
+    next(plugin.rollout_states(kubectl))
+    kubectl.log_in.assert_called_once()
+
+
 @pytest.mark.parametrize(("end", "code", "has_hint"), [(b"nodebake", 0, True), (b"rm", 0, False), (b"", 1, True)])
 def test_a_remedy_with_sudo_gets_a_hint(
     end: bytes, code: int, has_hint: bool, capsys: pytest.CaptureFixture[str]

@@ -41,6 +41,15 @@ echo "$*" >~/last-exec
 while [ "$1" != -BIc ]; do shift; done
 cd "$(mktemp -d -p "$HOME")" && exec {python} "$@"
 """
+CREDENTIAL_HELPER = """#!/bin/sh -e
+if [ ! -e ~/logged-in ]; then
+    echo "Your PIN:" >&2
+    read -r pin <{source}
+    [ "$pin" = 1234 ]
+    touch ~/logged-in
+fi
+cat ~/credential.json
+"""
 
 
 @pytest.fixture(scope="module")
@@ -214,6 +223,23 @@ def test_the_proxy_is_private_and_ends_with_the_command(workstation: Workstation
     assert not Path(f"/proc/{workstation.kubectl_runs('proxy')[0]}").exists()
     if number == signal.SIGKILL:
         workstation.run("kubectl -n kube-system delete jobs --all --wait=false")
+
+
+@pytest.mark.parametrize("source", ["&0", "/dev/tty"])
+def test_a_credential_helper_can_prompt(workstation: Workstation, source: str) -> None:
+    version = "client.authentication.k8s.io/v1"
+    pem = (workstation.folder / "user.pem").read_text()
+    status = {"clientCertificateData": pem, "clientKeyData": pem}
+    credential = {"apiVersion": version, "kind": "ExecCredential", "status": status}
+    config = json.loads((workstation.folder / "config").read_text())
+    config["users"][0]["user"] = {
+        "exec": {"apiVersion": version, "command": "helper", "interactiveMode": "IfAvailable"}
+    }
+    workstation.install("config", json.dumps(config))
+    workstation.install("credential.json", json.dumps(credential))
+    workstation.install("helper", CREDENTIAL_HELPER.format(source=source))
+    output = workstation.run("echo 1234 | script -qec 'kubectl nodebake health' /dev/null", "echo healthy")
+    assert output.count("Your PIN:") == 1 and "healthy" in output
 
 
 def test_a_proxy_that_cannot_start_gives_its_reason(workstation: Workstation) -> None:
