@@ -35,6 +35,8 @@ _OPTIONS = ("--quiet", "--retries=1", "--low-level-retries=3", "--contimeout=20s
 # still refuses a damaged upload, because rclone sends the header Content-MD5 with each file.
 # A bucket's own purge also deletes earlier versions, which protect against a stolen key, and which object lock keeps.
 _BUCKET_OPTIONS = ("--ignore-checksum", "--disable=Purge")
+# Without the second variable, rclone's terminal library builds a table at each start, which doubles a short run's time.
+_VARIABLES = ("HOME=/", "TCELL_MINIMIZE=1")
 _DISK_S = 120  # for one system call
 _GLANCE_S = 2
 # Other files get lower numbers. So the path of a closed Target never leads to a directory of the boot disk.
@@ -70,7 +72,7 @@ class Target:
     def command(self, *arguments: str) -> list[str]:
         """Return the whole command line of rclone."""
         # Variables of root's shell could set a proxy, or any option of rclone.
-        program = ["env", "-i", "HOME=/", str(self.system.path(f"{paths.PROGRAMS}/rclone"))]
+        program = ["env", "-i", *_VARIABLES, str(self.system.path(f"{paths.PROGRAMS}/rclone"))]
         options = [f"--config={_configuration(self.system)}", *_OPTIONS]
         if self.disk:
             return [*program, *options, f"--alias-remote={self.disk}", *arguments]
