@@ -230,10 +230,12 @@ def require_no_mix(copies: Sequence[Copy], kept: Sequence[str]) -> None:
 
 def instant_of(copies: Sequence[Copy], instants: Mapping[int, Instant]) -> Instant:
     """Return how the copies of one namespace are related in time. `instants` is Catalog.instants."""
-    runs = {copy.run for copy in copies}
     if len(copies) <= 1:
         return Instant.ONE
-    return instants.get(runs.pop(), Instant.UNKNOWN) if len(runs) == 1 else Instant.SEVERAL
+    # Version 0.4.0 has counted its runs by itself, so the index may have the same number for another run.
+    if len({(copy.run, copy.repository.is_of_claim) for copy in copies}) > 1:
+        return Instant.SEVERAL
+    return instants.get(copies[0].run, Instant.UNKNOWN) if copies[0].repository.is_of_claim else Instant.UNKNOWN
 
 
 def require_one_instant(namespace: str, instant: Instant, remedy: str) -> None:
