@@ -67,11 +67,18 @@ def end(api: Api, names: Collection[str]) -> None:
         return
     log.info("starting the pods of %s", ", ".join(volumes))
     claim_pods.renew_waiting(api, volumes)
-    for volume in volumes.values():
-        node_client.call(api, _local(volume).node, calls.Release(_local(volume)))
-    claim_pods.resume(api, volumes, unfinished(api).keys() - volumes.keys())
-    for volume in volumes.values():
-        hold_owner.write(api, volume, None)
+    errors = {}
+    for name, volume in volumes.items():
+        try:
+            node_client.call(api, _local(volume).node, calls.Release(_local(volume)))
+        except AgentError as error:  # a dead node must not keep the pods of other nodes waiting
+            errors[name] = error
+    released = volumes.keys() - errors.keys()
+    claim_pods.resume(api, released, unfinished(api).keys() - released)
+    for name in released:
+        hold_owner.write(api, volumes[name], None)
+    if errors:
+        raise next(iter(errors.values()))
 
 
 def cancel(api: Api, name: str) -> None:

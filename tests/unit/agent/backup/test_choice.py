@@ -6,9 +6,11 @@ from datetime import timedelta
 
 import pytest
 
-from nodebake.agent.backup import downtime, restore
+from nodebake.agent.backup import downtime, node_client, restore
+from nodebake.agent.backup.hold_owner import Hold, Owner
 from nodebake.agent.backup_store.index import Instant
 from nodebake.agent.cli import restore_claim
+from nodebake.agent.restore.application import main, plan
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.updates.rollout import RolloutState
 from tests.support.backup.restore_site import KINDS, MB, NOON, Site
@@ -209,3 +211,30 @@ def test_one_of_an_operators_claims_goes_back_only_if_its_copy_is_named(tmp_path
     assert site.is_untouched
     restore_claim.restore("shop/db", "db", "", None, empty=False, dry_run=False, yes=True)
     assert site.filled
+
+
+@pytest.mark.parametrize(("earlier_copies", "warning"), [(2, "may not be from one"), (1, "NOT FROM ONE INSTANT")])
+def test_version_0_4_has_counted_its_runs_by_itself(tmp_path, monkeypatch, capsys, earlier_copies, warning):
+    site = Site(tmp_path, monkeypatch, ["db", "files"])
+    site.mark(Instant.ONE)
+    for position, copy in enumerate(site.found.copies[:earlier_copies]):
+        site.found.copies[position] = replace(copy, repository=replace(copy.repository, name="restic-key"))
+    site.answer("y\n")
+    site.restore("site")
+    assert warning in capsys.readouterr().out
+
+
+def test_a_dead_node_keeps_only_its_own_volumes_held(tmp_path, monkeypatch):
+    site = Site(tmp_path, monkeypatch, ["db", "files"])
+    downtime.begin(site.api, ["shop/db", "shop/files"], Hold(Owner.NAMESPACE, "restore"))
+    call = node_client.call
+
+    def unless_dead(api, node_name, request):
+        if request.volume.name == "db":
+            raise AgentError("the volume's node is not Ready")
+        return call(api, node_name, request)
+
+    monkeypatch.setattr(node_client, "call", unless_dead)
+    with pytest.raises(AgentError, match="is not Ready"):
+        main.cancel(site.system, plan.Options("shop", yes=True))
+    assert site.held == {"db"} and downtime.unfinished(site.api).keys() == {"shop/db"}
