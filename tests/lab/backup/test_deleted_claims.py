@@ -88,7 +88,7 @@ def keep_the_claim(operator: Operator) -> None:
     """A restore keeps a claim that scaling down would delete, and leaves the StatefulSet as it was."""
     state = f"{SHOP} get pvc/data-db-0 statefulset/db -o jsonpath='{{..uid}} {{..whenScaled}}'"
     before = operator.run(state)
-    [replaced] = re.findall(r"replaced-\w+", operator.run("kubectl nodebake free --node control-1 --dry-run"))
+    [replaced] = re.findall(r"replaced-[\w-]+", operator.run("kubectl nodebake free --node control-1 --dry-run"))
     operator.run(f"kubectl nodebake restore shop/data-db-0 --copy {replaced} --yes")
     assert in_pod(operator, "db-0", "busybox cat /data/file") == "initial\n"
     assert operator.run(state) == before

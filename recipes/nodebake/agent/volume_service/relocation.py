@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import os
 import stat
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -37,9 +36,7 @@ def vacate(system: System, volume: LocalVolume) -> calls.Replaced:
         if not directory.content.exists():
             return calls.Replaced()
         wait_until_unmounted(system, directory, volume.name)
-        while set_aside.volumes_with(system, name := swap.unused_name(directory, "")):
-            time.sleep(0.2)  # `nodebake free NAME` deletes the data of all volumes that have this name
-        aside = directory.content.rename(directory.work / name)
+        aside = directory.content.rename(directory.work / swap.unused_name(directory, ""))
         files.fsync(directory.work)
     return calls.Replaced([str(aside)])
 

@@ -9,6 +9,7 @@ which restore has put it there.
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import time
@@ -23,7 +24,7 @@ from ..host.system import run_checked
 from . import file_copy, scan
 from .directory import RESERVED, Directory, pinned, without_links
 
-REPLACED = "replaced-"  # followed by a time, and by "+DIRECTORY" if only that directory was replaced
+REPLACED = "replaced-"  # followed by a time, an ID of the volume, and "+DIRECTORY" if only that directory was replaced
 WHOLE = "whole."  # followed by the time of the binding, a dot, and a label
 MAX_LABEL = 200  # characters. The source of a record must be a valid file name
 # The record is the text of a symbolic link. That is written atomically, and is safe to read where pods can write.
@@ -111,8 +112,13 @@ def forget(directory: Directory) -> None:
 
 
 def unused_name(directory: Directory, subdirectory: str) -> str:
-    """Return a name for the replaced data of a volume, or of only its `subdirectory`."""
-    suffix = f"+{quote(subdirectory, safe='')}" if subdirectory else ""
+    """Return a name for the replaced data of a volume, or of only its `subdirectory`.
+
+    No other volume gets that name, because `nodebake free NAME` deletes the data of all volumes that have it.
+    """
+    suffix = f"-{hashlib.sha256(bytes(directory.path)).hexdigest()[:8]}"
+    if subdirectory:
+        suffix += f"+{quote(subdirectory, safe='')}"
     while (directory.work / (name := f"{REPLACED}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}{suffix}")).exists():
         time.sleep(1)
     return name

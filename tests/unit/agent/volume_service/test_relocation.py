@@ -1,15 +1,17 @@
 """A node's part in moving a volume."""
 
 import os
+import time
 import uuid
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
-from nodebake.agent.volume_service import holds, relocation
+from nodebake.agent.volume_service import holds, relocation, replacement
 from nodebake.agent.volume_service.caller import Caller
 from nodebake.agent.volumes import set_aside
 from nodebake.agent.volumes.directory import LocalVolume
@@ -53,11 +55,19 @@ def test_a_vacated_volume_cannot_be_released_and_its_data_is_listed(system: Syst
     assert [entry.name for entry in set_aside.scan(system)] == [Path(aside).name]
 
 
-def test_the_data_of_two_vacated_volumes_has_different_names(system: System) -> None:
+@pytest.mark.parametrize(
+    "put_aside",
+    [relocation.vacate, replacement.set_clone_aside, partial(replacement.replace_data, subdirectory="", fill=None)],
+)
+def test_the_replaced_data_of_two_volumes_has_different_names(system: System, put_aside, monkeypatch) -> None:
+    """The reports advise `nodebake free NAME`, which deletes the data of all volumes that have this name."""
+    monkeypatch.setattr(replacement.headroom, "is_short", lambda *_: False)
+    time.sleep(1 - time.time() % 1)  # the names have only seconds
     other = LocalVolume("other", "a", f"/srv/claims/pvc-{uuid.UUID(int=2)}_shop_wal", 1)
     write_atomic(system.path(other.path) / "file", "data")
     for volume in (VOLUME, other):
-        relocation.vacate(system, volume)
+        holds.hold(system, volume)
+        put_aside(system, volume)
     assert len({entry.name for entry in set_aside.scan(system)}) == 2
 
 
