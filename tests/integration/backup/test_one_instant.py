@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.agent.backup import before_update, node_launcher, save
+from nodebake.agent.backup import before_update, node_launcher, save, schedule
 from nodebake.agent.backup_store.index import Instant
 from nodebake.agent.kube.resources import NODES
 from nodebake.agent.volumes import set_aside
@@ -46,6 +46,14 @@ from nodebake.agent.volume_service import containers
 from nodebake.agent.volume_service.cloner import cloning
 containers.pods_of = lambda *_: []
 cloning._RECOVERY_S = 0
+"""
+WRITE_DURING_UPLOAD = """
+from nodebake.agent.volume_service.consistent_read import _Item
+def read_quiet(item, read=_Item.read_quiet):
+    read(item)
+    for name in ("files", "rows"):
+        (item.volume.directory.path.parent / name / "data").write_text("1")
+_Item.read_quiet = read_quiet
 """
 
 
@@ -171,3 +179,34 @@ def test_a_backup_command_runs_before_the_files_are_copied(site: Site) -> None:
     assert backup(site) == []
     assert site.content(next(copy for copy in site.copies() if copy.name == "shop/files")) == b"7"
     assert last_instant(site) == Instant.COMMANDS and "instant" not in site.warnings()
+
+
+def test_a_claim_that_loses_its_backup_command_during_the_run_misses_the_instant(site: Site, monkeypatch) -> None:
+    site.claim("shop/dump", "tar -C {} -c .")
+    requested = schedule.requested
+
+    def then_scale_down(*arguments):
+        jobs = requested(*arguments)
+        site.plane.admin.call("DELETE", "/api/v1/namespaces/shop/pods/dump", {"gracePeriodSeconds": 0})
+        return jobs
+
+    with monkeypatch.context() as patch:
+        patch.setattr(schedule, "requested", then_scale_down)
+        problems = backup(site)
+    assert last_instant(site) == Instant.SEVERAL
+    assert "shop/dump has lost its backup command" in problems[0]
+    assert backup(site) == [] and last_instant(site) == Instant.ONE
+
+
+def test_an_update_notices_that_a_copy_is_newer_than_the_clones_of_its_namespace(site: Site, monkeypatch) -> None:
+    """A mount point without lost+found gets no clone, so a rollback uses its copy."""
+    volume_nodes.install(monkeypatch, site.system.root, site.programs, prelude=PRELUDE + WRITE_DURING_UPLOAD)
+    rows = site.system.path("/volumes/shop/rows")
+    mixed: dict[str, str] = {}
+    with mounted(rows):
+        (rows / "data").write_text("0")
+        outcomes = {outcome.name: outcome for outcome in before_update.take(site.system, NAMES, 1, 2, mixed=mixed)}
+    entry = outcomes["shop/files"].clone.entry
+    assert (Directory(site.system, entry.volume).work / entry.name / "data").read_bytes() != b"1"
+    assert outcomes["shop/rows"].clone is None and site.content(outcomes["shop/rows"].copy) == b"1"
+    assert "shop" in mixed

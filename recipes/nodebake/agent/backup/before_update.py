@@ -126,7 +126,8 @@ def take(
             saved[result.name] = result
             if result.name in clone_order.results:
                 outcome = _outcome(chosen[result.name], clone_order.results[result.name], result, time.time())
-                _prove(api, outcome)
+                if outcome.clone and outcome.copy:
+                    _pair(api, outcome.clone, outcome.copy, mixed)
                 yield outcome
         # A clone needs no backup target, and so must not fail with one.
         by_namespace = defaultdict(list)
@@ -242,10 +243,16 @@ def _outcome_without_clone(
     return Outcome(name, at, Trace("", fingerprint), None, problem, saved)
 
 
-def _prove(api: Api, outcome: Outcome) -> None:
-    if outcome.clone and outcome.copy and outcome.clone.entry.copy == outcome.copy.id:
+def _pair(api: Api, clone: Kept, copy: Copy, mixed: dict[str, str]) -> None:
+    """Tell the node that the target has its clone's data, or else note that the copy is from a later instant.
+
+    All nodes repeat their copies if a volume without a clone changes meanwhile. A rollback uses that volume's copy.
+    """
+    if clone.entry.copy == copy.id:
         with suppress(ApiError, OSError):  # the next scheduled run renews all proofs
-            proofs.add(api, outcome.clone.node, outcome.copy)
+            proofs.add(api, clone.node, copy)
+    else:
+        mixed.setdefault(copy.name.partition("/")[0], f"the copies are newer than the clone of {copy.name}")
 
 
 def _found(question: Question, answer: FoundClone) -> Found:
