@@ -17,14 +17,25 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from nodebake.agent.backup import choice, copy_from_node, save
-from nodebake.agent.backup.restore_point import Outcome
-from nodebake.agent.backup_store import bound_claims, catalog, lease, objects, repository, session
+from nodebake.agent.backup.object_collector import Collector
+from nodebake.agent.backup.restore_point import Outcome, Saver
+from nodebake.agent.backup_store import (
+    bound_claims,
+    catalog,
+    lease,
+    objects,
+    repository,
+    retention,
+    session,
+    target_status,
+)
 from nodebake.agent.backup_store.target_status import TargetStatus
 from nodebake.agent.cli import copies as commands
 from nodebake.agent.cli import start_over
@@ -702,7 +713,7 @@ def test_the_copies_of_0_4_keep_their_place_also_after_a_rollback(disk_site: Sit
             archive = subprocess.check_output(["tar", "-C", directory, "-c", "."])
             tags = {"claim": "shop/files", "uid": uid, "kind": "idle-files", "run": str(number)}
             destination.save([archive], "shop_files.tar", tags)
-            return destination.snapshots("latest")[0]["short_id"]
+            return max(destination.snapshots(), key=lambda snapshot: snapshot["time"])["short_id"]
 
     before_update = copy_as_0_4(1)
     assert choose(site) == before_update
@@ -764,3 +775,39 @@ def test_a_backup_of_etcd_names_its_installation(plane: Stand) -> None:
     uid = plane.admin.call("GET", "/api/v1/namespaces/kube-system")["metadata"]["uid"]
     file = plane.machine.path("/var/lib/etcd/member/snap/db")
     eventually(lambda: database.installation(Path(shutil.copy(file, plane.folder))) == uid, "the UID is found", 10)
+
+
+def test_a_command_that_loses_the_lease_fails_and_claims_no_saved_objects(disk_site: Site, monkeypatch) -> None:
+    save_objects = Saver._save_objects
+
+    def after_a_takeover(saver: Saver) -> None:
+        target_status.update(disk_site.plane.control_plane, token=str(uuid.uuid4()))
+        assert saver._session.should_end.wait(60)
+        save_objects(saver)
+
+    monkeypatch.setattr(Saver, "_save_objects", after_a_takeover)
+    monkeypatch.setattr(lease, "_RENEWAL_S", 0.1)
+    outcomes = []
+    with pytest.raises(AgentError, match="has taken over"):
+        outcomes.extend(save.save(disk_site.system))
+    assert outcomes == [] and disk_site.index().moments == []
+
+
+@long
+def test_the_remains_of_a_namespace_that_stays_terminating_displace_no_backup(disk_site: Site, monkeypatch) -> None:
+    """Without a namespace controller, a deleted namespace keeps its claims."""
+    site = disk_site
+    name = f"stuck-{uuid.uuid4().hex[:6]}"
+    site.claim(f"{name}/files")
+    good = site.save(f"{name}/files")
+    collect = Collector.collect
+
+    def during_the_deletion(collector: Collector, namespace: str) -> objects.Objects:
+        site.plane.admin.call("DELETE", f"/api/v1/namespaces/{namespace}")
+        return collect(collector, namespace)
+
+    monkeypatch.setattr(Collector, "collect", during_the_deletion)
+    for _ in range(8):  # all but the first run know from their beginning that the namespace is being deleted
+        site.save(f"{name}/files")
+    kept = retention.remaining(site.index().moments, site.copies(), 0, good.time + timedelta(days=3))
+    assert [moment.run for moment in kept if moment.objects] == [good.run]

@@ -106,7 +106,7 @@ class Saver:
         self._point = RestorePoint(self._contents.next_run(), job.namespace, survey.began, plan, job.before)
 
     def run(self) -> Iterator[AnyOutcome]:
-        """Yield each outcome. A claim whose copy has given way to a command has none."""
+        """Yield each outcome. The claims and objects that the end of the session has left unsaved have none."""
         self._saving_objects.start()  # meanwhile, a node starts its pod and reads its volumes
         try:
             for step in instant.steps(self._job.chosen):
@@ -116,9 +116,9 @@ class Saver:
             self._saving_objects.join()
         if self._instant_problem and not self._session.should_end.is_set():
             yield InstantOutcome(self._job.namespace, self._instant_problem)
-        if self._job.saves_objects:
+        if self._job.saves_objects and (self._point.entries or not self._session.should_end.is_set()):
             try:
-                if not self._point.entries and not self._session.should_end.is_set():
+                if not self._point.entries:
                     self._store([])
             except (AgentError, OSError) as error:
                 self._objects_problem = str(error)
@@ -131,6 +131,8 @@ class Saver:
         try:
             with masters.connect(self._session.system, lease.USER) as api:
                 collected = Collector(api, self._survey).collect(self._job.namespace)
+                if "deletionTimestamp" in api.call("GET", f"/api/v1/namespaces/{self._job.namespace}")["metadata"]:
+                    raise AgentError("the namespace is being deleted")  # some of its objects may be gone already
             name = objects.save(self._contents.target, collected, self._job.verified)
             self._point = replace(self._point, objects=name)
             self._objects_problem = "; ".join(collected.gaps)
@@ -189,8 +191,11 @@ class Saver:
 
     def _order(self, claim: Claim) -> Order:
         limit = setting(claims.limit, self._job.manifest)
+        has_own_step = claim.coverage.command and len(self._job.chosen) > 1
         # The other claims, or the wait for the lease, may have taken hours.
         claim = bound_claims.refreshed(self._api, claim)
+        if has_own_step and not claim.coverage.command:
+            self._instant_problem = f"{claim.name} has lost its backup command during the run"
         repository = catalog.current_repository(self._contents, claim.uid)
         repair.prepare(self._contents, repository, is_unfinished=bool(claim.result.unfinished_since))
         unfinished = replace(claim.result, unfinished_since=claim.result.unfinished_since or time.time())
@@ -222,7 +227,8 @@ class Saver:
             relation = Instant.COMMANDS
         else:
             relation = Instant.ONE
-        point = replace(point, is_whole=has_all and not self._objects_problem, instant=relation)
+        has_objects = bool(point.objects) and not self._objects_problem
+        point = replace(point, is_whole=has_all and has_objects, instant=relation)
 
         def changed(index: Index) -> Index:
             checked = {point.namespace: time.time(), **index.checked}

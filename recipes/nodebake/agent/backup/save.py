@@ -69,6 +69,8 @@ def save(
                 yield outcome
             if not opened.should_end.is_set():
                 problem = "the backup no longer covers the claim"
+            elif names is None:  # a namespace without claims has no outcome that could say so
+                raise lease.TakenError(problem)
     except (AgentError, OSError) as error:
         if not missing:
             raise
@@ -237,7 +239,8 @@ def _work(opened: Session, job: Job, survey: Survey, report: Callable[[AnyOutcom
                     problem = outcome.problem or problem
                 elif isinstance(outcome, InstantOutcome):
                     instant_problem = outcome.problem
-            _note_problem(api, "unsaved", job.namespace, problem)
+            if problem or not opened.should_end.is_set():
+                _note_problem(api, "unsaved", job.namespace, problem)
             if len(job.chosen) == len(job.covered) and not opened.should_end.is_set():
                 _note_problem(api, "mixed", job.namespace, instant_problem)
             with _NOTING:  # another namespace may keep the session open for hours
