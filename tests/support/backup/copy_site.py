@@ -39,9 +39,9 @@ def new_key() -> str:
 
 
 @contextmanager
-def mounted(path: Path, size: str = "4g") -> Iterator[BackupTarget]:
+def mounted(path: Path) -> Iterator[BackupTarget]:
     path.mkdir(exist_ok=True)
-    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", path], check=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4g", "tmpfs", path], check=True)
     try:
         yield BackupTarget(str(path))
     finally:
@@ -161,8 +161,8 @@ class Site:
         outcomes = save.save_due(self.system)
         return {outcome.name: outcome.problem for outcome in outcomes if isinstance(outcome, Outcome)}
 
-    def copies(self, system: System | None = None) -> list[Copy]:
-        with catalog.opened(system or self.system) as found:
+    def copies(self) -> list[Copy]:
+        with catalog.opened(self.system) as found:
             return found.copies
 
     def content(self, copy: Copy) -> bytes:

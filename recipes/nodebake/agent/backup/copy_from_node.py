@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Callable, Collection, Sequence
@@ -24,8 +23,6 @@ from ..volumes.directory import LocalVolume
 from . import node_client, restic_gateway
 from .call_channel import Vote
 from .restic_gateway import Gateway
-
-log = logging.getLogger(__name__)
 
 _MAX_FINGERPRINT = 64  # characters, which the index keeps for each copy
 

@@ -5,7 +5,6 @@ All functions raise AgentError or OSError. The caller has the lease, and no node
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Collection, Iterable
 from dataclasses import replace
@@ -20,8 +19,6 @@ from . import catalog, objects, repair, retention
 from .index import Contents, Index, RestorePoint
 from .repository import Repository, digest_in
 from .write_limit import RESERVE
-
-log = logging.getLogger(__name__)
 
 CLUSTER = ""  # instead of a namespace: the cluster's repository, and all that no namespace refers to any more
 _DAY_S = 24 * 3600

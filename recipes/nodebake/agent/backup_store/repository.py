@@ -100,9 +100,9 @@ class Repository:
         with self._running(arguments, directory=directory) as restic:
             return restic.output.read().decode(errors="replace")
 
-    def snapshots(self, *ids: str) -> list[Json]:
-        """Return the snapshots with these IDs, or all, as restic describes them."""
-        return list(json.loads(self.run("snapshots", "--no-lock", "--json", *ids)))
+    def snapshots(self) -> list[Json]:
+        """Return the snapshots as restic describes them."""
+        return list(json.loads(self.run("snapshots", "--no-lock", "--json")))
 
     def check(self, subset: str) -> list[str] | None:
         """Check the structure, and a part of the data such as "3/28".
