@@ -35,6 +35,10 @@ FINAL_STATES = {"finished": "finished", "finished rolling back": "rolled-back"} 
 UPDATE = steps("update-the-operating-system")[2].commands.strip().replace("FILE", updates.BUNDLE)
 
 
+class Worker(Server):
+    processors = 2  # with one, a worker that runs pods misses its reports, and counts as offline
+
+
 class Site:
     """The two machines, and the build host."""
 
@@ -46,7 +50,7 @@ class Site:
         self._bundled_settings: tuple[str, ...] = ()
 
     def wait_until_installed(self) -> None:
-        wait(lambda: self.worker.run(f"test -e {paths.INSTALLED}"), SECONDS, "the worker is installed", 10)
+        wait(lambda: self.worker.run(f"test -e {paths.INSTALLED}"), 2 * SECONDS, "the worker is installed", 10)
         wait_healthy(self.plane)
 
     def slots(self) -> tuple[str, str]:
@@ -124,7 +128,7 @@ class Site:
 def empty_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with (
         temporary_baker(tmp_path_factory.mktemp("os-update") / "project") as bake,
-        switched_on(bake, CLUSTER, Server, {CONTROL_PLANE: Container}) as lab,
+        switched_on(bake, CLUSTER, Worker, {CONTROL_PLANE: Container}) as lab,
     ):
         site = Site(lab, bake.project)
         site.worker.power_on()
@@ -295,7 +299,7 @@ def test_an_update_to_the_backports_kernel_and_back(site: Site, subtests: pytest
 
     old, new = site.slots()
     updates.carry(site.plane, updates.build(site.lab, site.project, "operatingSystem: {kernel: backports}"))
-    # While its one emulated processor starts the first pod, the worker misses its reports, and counts as offline.
+    # While it starts its first pod, the emulated worker can miss its reports.
     wait(lambda: has_ready_pod(site.lab, WORKER), SECONDS, "CoreDNS is ready on the worker", 5)
     plan = site.start()
     assert "worker-1: reboots; operating system" in plan, plan
