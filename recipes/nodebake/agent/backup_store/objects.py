@@ -118,6 +118,10 @@ def load(target: Target, name: str) -> Objects:
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, Path(name).name)
         target.download(f"{_FOLDER}/{file.name}", file)
+        if not file.exists():  # in a bucket, rclone takes a missing file for an empty directory, and succeeds
+            raise AgentError(
+                f"cannot read {_FOLDER}/{file.name} at the backup target: it is missing", "Use another copy"
+            )
         content = _open(target.system, file)
     document = json.loads(content)
     has_retired_key = file.name != _name(_keys(target.system)[0], content)
