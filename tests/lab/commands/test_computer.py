@@ -17,7 +17,7 @@ pytestmark = pytest.mark.vm
 
 CLUSTER = "cluster=recipes/clusters/tutorial.yaml"
 DOIT = f"sudo env PYTHONPATH=$PWD/recipes {PYTHON} -m doit"
-KUBECTL = "build/tutorial/lab/kubectl --kubeconfig=build/tutorial/lab/kubeconfig"
+KUBECTL = ". build/tutorial/lab/activate && kubectl"
 SHELL = "sudo build/tutorial/lab/shell control-1"
 FIREWALL = """
 table inet firewall {

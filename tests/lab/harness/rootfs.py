@@ -82,7 +82,7 @@ VIRTUAL = Root(
     ),
     _MACHINE_OPTIONS,
 )
-# An operator's computer: Debian's standard kernel and kernel settings, and the packages that the tutorial installs.
+# An operator's computer: Debian's standard kernel and kernel settings, and the packages that the tutorial needs.
 COMPUTER = Root(
     (
         *(package for package in VIRTUAL.packages if not package.startswith("linux-image")),

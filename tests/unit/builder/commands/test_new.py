@@ -56,6 +56,12 @@ def test_the_tutorials_command_creates_the_tutorials_machines(site: Path) -> Non
     assert addresses(site) == {"control-1": "192.168.77.11"}
 
 
+def test_the_tutorials_fifth_command_starts_the_lab() -> None:
+    blocks = re.findall(r"(?s)```sh\n(.*?)```", runbook.section("tutorial-your-first-cluster"))
+    commands = re.split(r"[\n;&|]+", "".join(blocks))
+    assert commands.index("sudo .venv/bin/doit lab") == 4
+
+
 def test_every_argument_reaches_the_cluster(site: Path, tmp_path: Path) -> None:
     key = f'{PUBLIC_KEY} Zoë "at": #home'
     (tmp_path / "key.pub").write_text(f"# a comment\n{key}\n")
