@@ -36,7 +36,7 @@ UPDATE = steps("update-the-operating-system")[2].commands.strip().replace("FILE"
 
 
 class Worker(Server):
-    processors = 2  # with one, a worker that runs pods misses its reports, and counts as offline
+    processors = 2  # with one, a worker that runs pods can miss its reports, and count as offline
 
 
 class Site:
