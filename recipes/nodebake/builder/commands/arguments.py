@@ -165,9 +165,8 @@ def _return_to_user(*tops: Path) -> None:
 
     The folders in build/lab/runs stay as they are: they hold machines' disks.
     """
-    user = sudo.caller()
     for top in tops:
-        if not (user and top.exists() and user in (top.stat().st_uid, top.absolute().parent.stat().st_uid)):
+        if not (top.exists() and (user := sudo.owner_for(top))):
             continue
         paths = [top]
         for folder, folders, files in os.walk(top):

@@ -275,7 +275,8 @@ def _write_commands(build: Path, cluster: Cluster, port: int) -> None:
     write(folder / "kubeconfig", kubeconfig(build / f"{cluster.admins[0]}.conf", port), mode=0o600)
     write_kubectl(build)
     write(folder / "activate", activation(folder).encode(), mode=0o644)
-    write(folder / "python", f'#!/bin/sh\nexec {shlex.quote(sys.executable)} "$@"\n'.encode(), mode=0o755)  # for load
+    # For `load`. With the name `python`, it would hide the user's own after `activate`.
+    write(folder / ".python", f'#!/bin/sh\nexec {shlex.quote(sys.executable)} "$@"\n'.encode(), mode=0o755)
     for command in COMMANDS.iterdir():
         write(folder / command.name, command.read_bytes(), mode=0o755)
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from nodebake.builder.site.paths import BUILD
 from nodebake.builder.util import sudo
-from nodebake.builder.util.errors import os_errors
+from nodebake.builder.util.errors import BakeError, os_errors
 
 DOWNLOADS = BUILD / "downloads"
 
@@ -27,6 +27,8 @@ def link_shared_cache() -> None:
         cache = DOWNLOADS.resolve()
     remedy = f"remove {DOWNLOADS} if it exists, and set XDG_CACHE_HOME to a directory that you can write to"
     with os_errors("cannot create the download cache", remedy=remedy):
+        if user and not cache.is_dir() and not sudo.owner_for(cache):
+            raise BakeError("cannot create the download cache in another user's directory", where=cache, remedy=remedy)
         sudo.create_directory(cache, user)  # private, because it may hold images from private registries
         BUILD.mkdir(exist_ok=True)
         with suppress(FileExistsError):  # the cache was removed and the link was not, or another build was faster

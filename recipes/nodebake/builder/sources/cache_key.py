@@ -27,7 +27,7 @@ def load(path: Path) -> bytes:
     with contextlib.suppress(OSError, BakeError):
         if path.exists() and path.stat().st_size == _KEY_BYTES:
             return path.read_bytes()
-        user = sudo.caller() if path == _path_of(sudo.caller()) else 0
+        user = sudo.owner_for(path) if path == _path_of(sudo.caller()) else 0
         sudo.create_directory(path.parent, user)
         with atomic.atomic_write(path, mode=0o600) as out:
             sudo.give(out.fileno(), user)

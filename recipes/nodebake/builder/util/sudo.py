@@ -11,6 +11,12 @@ def caller() -> int:
     return int(os.environ.get("SUDO_UID", "0")) if os.geteuid() == 0 else 0
 
 
+def owner_for(path: Path) -> int:
+    """Return caller() if the nearest existing directory above a path is that user's, and otherwise 0."""
+    existing = next(folder for folder in path.absolute().parents if folder.exists())
+    return caller() if existing.stat().st_uid == caller() else 0
+
+
 def give(file: Path | int, user: int) -> None:
     """Give a path or an open file to `user`, without following a link. `user` is caller(), or 0 for no change."""
     if user:

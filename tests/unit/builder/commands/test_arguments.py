@@ -44,3 +44,12 @@ def test_the_first_command_under_sudo_leaves_nothing_to_root(tmp_path: Path, is_
     assert (result.returncode == 0) == is_valid, result.stderr
     assert (site / "build/.lock").exists() and (site / "fra1.id").exists() == is_valid
     assert [path for path in tmp_path.rglob("*") if path.lstat().st_uid != 4711] == []
+
+
+@pytest.mark.needs("root")
+def test_a_users_mount_point_keeps_the_files_of_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SUDO_UID", "4711")
+    (tmp_path / "disk/lost+found").mkdir(parents=True)
+    os.chown(tmp_path / "disk", 4711, 4711)
+    _return_to_user(tmp_path / "disk")
+    assert (tmp_path / "disk/lost+found").stat().st_uid == 0

@@ -81,3 +81,14 @@ def test_sudo_in_a_site_of_root_keeps_the_cache_with_root(home: Path, sudo: None
     link_shared_cache()
     assert DOWNLOADS.readlink() == home.with_name("root") / ".cache/nodebake"
     assert DOWNLOADS.stat().st_uid == 0
+
+
+@pytest.mark.needs("root")
+def test_sudo_creates_no_cache_in_another_users_directory(home: Path, sudo: None) -> None:
+    other = home.with_name("other")
+    other.mkdir()
+    DOWNLOADS.parent.mkdir()
+    DOWNLOADS.symlink_to(other / ".cache/nodebake")
+    with pytest.raises(BakeError, match="another user's directory"):
+        link_shared_cache()
+    assert not any(other.iterdir())

@@ -66,3 +66,11 @@ def test_a_new_key_under_sudo_belongs_to_the_owner_of_the_cache(
     cache_key.require_stored(cache_key.path_for(tmp_path))
     assert (tmp_path / f"{owner}/.local/state/nodebake/cache.key").is_file()
     assert {path.stat().st_uid for path in tmp_path.rglob("*")} == {owner}
+
+
+@pytest.mark.needs("root")
+def test_a_key_in_roots_state_directory_stays_with_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv("SUDO_UID", "4711")
+    cache_key.require_stored(cache_key.path_for(tmp_path))
+    assert {path.stat().st_uid for path in tmp_path.rglob("*")} == {0}
