@@ -32,27 +32,27 @@
 # To change a version, run `python -m tests.tools.bump kubernetes v1.37.4`. It also changes modules/.
 
 kubernetes:
-  version: v1.37.3
+  version: v1.37.4
   install: bin
-  # Digests of v1.37.3: kubernetes/kops at 207335779c. Kubespray has the same for kubelet and kubectl.
+  # Digests of v1.37.4: kubernetes/kops at 207335779c.
   release:
     url: https://dl.k8s.io/release/{version}/bin/linux/{arch}/{file}
     checksums: "{url}.sha256"
     sha256:
       amd64:
-        kube-apiserver: 2c834e8bdf2c75ecdf8688634da436eddd972a8222358189171f927ed3356fd9
-        kube-controller-manager: 8d42590658ec7bb39636429238207df0c6e2afeb034a49d70d068cc5d59fe507
-        kube-scheduler: 8f6b624aa497fb86a9bd5b73a5bba3a14f8554b5cbd606cca1433edbd7a07b25
-        kube-proxy: d7b43ad09a18b5e32c92b804a33a3775d865bda1f09a8a2a56aee47844fcc1c7
-        kubelet: 2e70bce3577027e4c841a960cf357f6225995deb7e00a3b1a411723a820f36ae
-        kubectl: 9a1b55af2795b25dd288dbef62387db9b5530087ab918d28c6ad067f2e3cb07c
+        kube-apiserver: e577946745b75dde78963ea034a0bc5928226af7be96523cc6ce1e0bac134715
+        kube-controller-manager: eaffef3cd536741b6d55575d729dc5e58613a62079efdc727e92c165e3689099
+        kube-scheduler: 16d7e088a0ddf345e9552251d637a2d0b40006a5ad20b37991779adcbaff6fb6
+        kube-proxy: a53368b143e9b5985de14c141f4a0191504111a764118b901aa3a8cc1ff54154
+        kubelet: a5ff029af81e589483737d40bf1e1a755bdee0cc84eebddcb270999cfbe209cf
+        kubectl: dbb78632a3ce9f64c5dbe98bf4200d3063ef67f806745cdf95caf0e1497f4ca8
       arm64:
-        kube-apiserver: b7930e7ef9786181a296bf198315b48615d26b1fab04a416fb2bbbae5f293fcb
-        kube-controller-manager: cd0c555ef02a54db6ae505a70b8771eb96c2603eef180558ae29bd78411fd3ea
-        kube-scheduler: 335c0ae4ac7a25ecf48f2b41e89ab36541b74fe32f61d1415189101f019ae55e
-        kube-proxy: 6b711438eb11fe10c797a748254d487da0e809304bfceb5616e219014e2d00b5
-        kubelet: 6cee0b602c761034f9327b448bef5ce9e1312d3960b8c9c95bf049d58a14f016
-        kubectl: da160b41491cc5c5e575d78bb665810fb900f70fad666d834094b24ec56d304f
+        kube-apiserver: 684a9d943383e94eaf83c04883949faa83d7e1b8cf1ddbad747ff67cd66e6d41
+        kube-controller-manager: d8778af88420ee83fdfcc9641e35b04d87b305efbe9b2361e8940d7946e3533f
+        kube-scheduler: 214fbb1b11e49f7064f0a1e03c6fd192be10dd7aae370c6bc8845365fd185cf9
+        kube-proxy: 7ced841ec477a9dc968eca956145f9fd2fcb1fed665649c5997c69878ff5b8e6
+        kubelet: de1384450c1fb83199883eedfbd747d7722c88d3ba6ea78251cdb606bc1b4fbc
+        kubectl: 266da77a984d697e61062c7e37ddfee81b95804913ea7e564a9188a04784d871
   modules:
     packages:
       kube-apiserver: k8s.io/kubernetes/cmd/kube-apiserver

@@ -34,9 +34,9 @@ go1.27.5:
       containerd-shim-runc-v2: fe73d6140c30366757c43958d90f45fa7c9d7041378172d69746c0743df26a5f
       ctr: 9e989f2d87cb3e9545dfe09860142e254e0c3251092dffc98724f72b49196fa8
     coredns v1.14.7:
-      coredns: 7140ec4fa4de1142a68df96bec1dd4759f96bca6b467e37d3f2d93eb6e8b4b26
+      coredns: fb761d3925a1e93d07d0959318d79758650ed321343725ca3da1996776be8e07
     cri-tools v1.36.0:
-      crictl: f16910e11e5698e583e7e049f1d510a18f4eb8496205ed60dd82a1252455f378
+      crictl: 5c6357510a9f79b908655786a453682490652add92c1412f986ab36312fa50ed
     etcd v3.7.5:
       etcd: 6dce95be151ff657b249ff5596a531d9f434dbe1577dfe365e6a972523368ccf
       etcdctl: 776a5066b8c320605abbd6e3d100863e42ee5f1a9a6e002980d4be63dd74aedd
@@ -44,21 +44,21 @@ go1.27.5:
     helm v4.3.3:
       helm: 99dc9ba657313cff685ec74d11b0f67276934c1f9b9ea4d5c97ab2d0410527ee
     kube-network-policies v0.8.0:
-      netpol: c1a06958452c9198ee0add4fb100972612676a70cb047262b0627795db6b8f3c
-    kubernetes v1.37.3:
-      kube-apiserver: 98bd11ff08af67fc63c7f7023d660f1943a519a3e8ff8e9da7018c8355ee655a
-      kube-controller-manager: 1e9b77aedcba7281faeff29b96591614c4d7903bf8da9072bb9651b689d85393
-      kube-proxy: c197d3af946f30ab2850633b074788eac912f5be311c6c22914fe4bf5b71a068
-      kube-scheduler: b8fea5651853f695c11c0886554371575f76095e9d2046c99fbdf66ca9e4af47
-      kubectl: 9f9bde53d5dab400879272ce8a1cf50ec0d95204c413d7746263c873e3539c10
-      kubelet: 7ae803234262da58adec0fa4744baa6706b28914e2df8387b3bb4659fdd189b9
+      netpol: 2a4a09b54ea99cf36caff71b759d8b0474dbb39f3df668d7dd28a5ca45f8b90f
+    kubernetes v1.37.4:
+      kube-apiserver: 7e3b20f9ae177754b0f06b7ebd2aa95bfb7c8a79253ac6bc940e8df5d439cfd7
+      kube-controller-manager: 782c4eb617be0e8d25b0b15b792a38a8bf1c53163772209fbda488dc0935545b
+      kube-proxy: da44aefe3f77f35b1c8404288fbd73ac225c8cbbd5858798285d00fc1ec357c4
+      kube-scheduler: 4e2ef2a9bf775f23a5a774ce9c4cf89010e2f7f0301117292918bf0cb102cdc1
+      kubectl: 94c559fcee8481b3f5838e8a59c4524439dded16252c428f098e05208b921a6b
+      kubelet: 45f77ff69a5d8505db9962724e3b32e8c485f9961077acec0d449c0a0b492a75
     local-path-provisioner v0.0.37:
-      local-path-provisioner: 1d6d5fa01237885ecaf213ea3c7c72aff729c7857493a8300f235e64cd8f0bf9
+      local-path-provisioner: 514914a1e036c1fd2a324d1e87dea754af089371f19fad94a3962a48b540ec17
     metallb v0.16.2:
       metallb-controller: 980a3d40caaf93b3693cf1802e7dad98949e4e340a12f154c720b04abba31573
       metallb-speaker: b65456a0077710dcd1be58d1db16d7134abf831514faa802b53dd847c2d6f2ae
     metrics-server v0.8.1:
-      metrics-server: 33eaae88bd518084b569e119a292a9d2063af12d8981b98601cdf68557caa714
+      metrics-server: a140662646d11d586e7334121809b8e1894214f7ff79a4f7d7033517c093bc27
     traefik v3.6.25:
       traefik: d4f2d6e4020fbe230f6ef274349da35d220dc28bddc2d357b0cabd38090c8c68
   arm64:
@@ -86,9 +86,9 @@ go1.27.5:
       containerd-shim-runc-v2: 80c29694de62b3a3ec9e835e19c0ac0e39964badfa89754842bbd75a1814821a
       ctr: 9d73f8373485e834f35fb3c2adc56929c743f630484524e1e11bc02de46c4911
     coredns v1.14.7:
-      coredns: b3e520dd37703c27c3e80d57cefd3a9a97151d6557ea8c33bab084a9e8f5486b
+      coredns: 6222856d03b987c1b35c56ee726410b49a193d7f46d46abb1daebd8353a8a1fd
     cri-tools v1.36.0:
-      crictl: 6b9e8a7fbed91129fe0653f84e921c1a1b1a0876d020009f82817e1adb661c1c
+      crictl: 62dd557886ef73e6c3f67b35027ff998dd3e1ef7fe3b256181ce4a287006c573
     etcd v3.7.5:
       etcd: 764ea426cc0a9a812e3344dc896b2f672b82ce93711dc750661267942ca87f49
       etcdctl: 9bc1b4af670554680ef6e54d631f355f2e483cf8967ec2d7ea1da75f86a19a1a
@@ -98,21 +98,21 @@ go1.27.5:
     helm v4.3.3:
       helm: 4e48b1ca64620843805f19d14e05a5316092af8a2f10bdb420ddfd7c1e5783e0
     kube-network-policies v0.8.0:
-      netpol: ee6db5276c65225825d9192321043bf59f581be6a0da280ee701c2f775fb5510
-    kubernetes v1.37.3:
-      kube-apiserver: 978148ffcc7e9f820cb2efefb230750532843e29ea1f01f97a8228db22574875
-      kube-controller-manager: 5cac90fdeb75afb5c4183f3cc491a67411852f113be18f2baf8ccf364ce001c3
-      kube-proxy: 32fb09fb6a35581e61cf79cbcbd1deb7a7aff3a90bdd4fb4a28831f0526d4aa8
-      kube-scheduler: dbcb2d674480037dbe27b79b0cc6f0264eb1133bc3f792fec6b26ec4a78b12cc
-      kubectl: 0ceb64cc4bf6af18ec398b5b5df80c2bbd0803fe7666c6059141258fa8ff151d
-      kubelet: 5f00acef18420c06e21a2d13648a35fca40b77b40b8f6b634163cbd16fff612d
+      netpol: 9b0726538cdc87edc22cd127b0a01ae7149d4fe2071a48e1aac3614a763103c5
+    kubernetes v1.37.4:
+      kube-apiserver: 7242cd254375f18f3b999efcf901b09c5fe8d48378cb77b7dc12f09abd203074
+      kube-controller-manager: 2d111dffaa42607697cbe49b3d1d01da964971b75ac3588526d43f8954e64a1a
+      kube-proxy: 2b0d8067fefa7fd65ad80995e61074957e7d5af83e70bdf44fc3df006a6ec179
+      kube-scheduler: fbc982fbf5649583f4e68b8d1dd0222ebcdcf98169b1722e9d5f2bfb60060da7
+      kubectl: faae61023f1c505b57f91272a2333c629b14e621f2643aec2bf3390630737011
+      kubelet: 050a9c763813fde5df1d21daeb2741d5529c55037efed0c10f7afac57fb18cdb
     local-path-provisioner v0.0.37:
-      local-path-provisioner: b250daa8440508ada2279869275c242171a8bc177d17e973d8627bbbb609d9c8
+      local-path-provisioner: b60fa5cfa1d49a9bd3021605686a979591dd25ce51cf491c6dfdc5dbc35d6427
     metallb v0.16.2:
       metallb-controller: 337f13bf88bcd469a62ecfc72f85381b6da72ca477fe0c37d717abd768ad7694
       metallb-speaker: 9a4dad41695325e0120a89955b6fcc20ca3570962b1d8f8b139875bcc1ce9acb
     metrics-server v0.8.1:
-      metrics-server: a20c003a3988777385f615fdeb6dcc2a5e44b10e1015fb1a360ad1868e9d2c6a
+      metrics-server: dde2e7b017db0ccdb9205bee630b4c402c186c83dce37e2019c85e887958667e
     traefik v3.6.25:
       traefik: 7f79a34e5c3d98fa034d384ba73067ce2c6c778bd9c500cf37758e0d980e1764
 
@@ -156,32 +156,15 @@ go1.26.8:
       containerd: e44c7ac148110a9446f26bfdca1a8ef09d1537e9463ca679e301e3b3973bb008
       containerd-shim-runc-v2: cd5ccabf8ee57afb5b3999855e39bd34b643565fa838a1f81dc79e81822b2580
       ctr: 77f26f862a3e10369607c9c761631a8d847c185e86ee734120b9dc08a18e6974
-    coredns v1.14.7:
-      coredns: d3e9723504ac289778dfa981415ecd29cb47f4bf71d54b2f88da80133f5a7ad5
-    cri-tools v1.36.0:
-      crictl: b9c7a2d1cac158654b43e9a9f02c4c8bf49a82cedd734a154b9066e62915c6e4
     etcd v3.7.5:
       etcd: 740939f333fb99c7a3107bb45b94de628ac3aac2a46d444a795195fcf4ecd747
       etcdctl: 52ac27a7d9898a4d20011ec23daa7f896d97924e950acc641a26be39b99bd7ea
       etcdutl: 4735f7871e88f2e24af1f4b4127c1b1e67b0fcac08d0f367875ae529f6568921
     helm v4.3.3:
       helm: d520e656bcfb6c359afe63b6871b3517dd9b6dcf32a23e814158abf24fbb0af9
-    kube-network-policies v0.8.0:
-      netpol: 7f1b4696dad3d0ce7884606936f5297b66934c0e6c4f0a0216c7fd23d6cbb57c
-    kubernetes v1.37.3:
-      kube-apiserver: 36a70cf783245f2095cfbf136b0b4ae86659772e34d5bcc4a270599bc61bd0ce
-      kube-controller-manager: d72fce14da1d8dc15aabb91a42ad3e7e5132e529d7aa628ce3df46c2a51463bc
-      kube-proxy: 9090b224ea82cc60f733d1e42a1147a81a419b31bf7c0e1d2192ed20d2247741
-      kube-scheduler: 51fcad3fa141704e734771faaa271b563a1f739c5bf60f07506e9640b73b3aef
-      kubectl: 20a0a871d5a01a50ccc082d5d72ef42c210cb7ef3e8c3e303ab89cb26dffc06c
-      kubelet: b996ddb768f21cfbc334c936d09f1e16e409ea76aa2370c0edec98aebf6ee835
-    local-path-provisioner v0.0.37:
-      local-path-provisioner: 7a289e1ba3149067d28bc849a6e24976bea217d3fa93487f5a73a8f77ddab6a2
     metallb v0.16.2:
       metallb-controller: 920dbf01153fc3d0de911bf31bf6f08af86977c67e9bd573d987c73881896c33
       metallb-speaker: 16a32b529f55b8e93743bf0be42fd26c7df19b1201c727f08e222707b4418bfe
-    metrics-server v0.8.1:
-      metrics-server: 901228d1522a9f62e40d0663de2d83cb78f6034407e5d2c3766b771f580d207f
     traefik v3.6.25:
       traefik: 5b9d5e76be58f855c612d1491fa326dee5385148ca5a00547259eaf665da9dc7
   arm64:
@@ -208,10 +191,6 @@ go1.26.8:
       containerd: 1b0584d6206cc2aeaf524b59f9debc936ead77e831f55d3d053dd37e81ebe353
       containerd-shim-runc-v2: 22355923501b212ace1f8b400bfcb89e27561e29d61ec8ba05c55b1da5efbd00
       ctr: cf92722e312daee6f5b74163896913320e02eb49a6eb1fc8d01240868cdfcd98
-    coredns v1.14.7:
-      coredns: c250356824ebde534adfbcb8da6c3a211d98007a5bada269bdb4b0319f823969
-    cri-tools v1.36.0:
-      crictl: 3b5208762dbaa2ccbaa7abfede9ff552e0dc9fdda57b2fbe63b81f481e9f3e0c
     etcd v3.7.5:
       etcd: ba0185abc3c73dd1c44d15fa1bbcfed91e4541ea33b2e28ab8ebb5b198683ab6
       etcdctl: b02f48eac51982160ebe00dd36486f587bdd7c7f336226cf2c027f3a4fba590c
@@ -220,22 +199,9 @@ go1.26.8:
       flanneld: a58c732a375dd8a713a94cf5460bd37c58785c8de1141f225229d45012ab8718
     helm v4.3.3:
       helm: e7208ebfc28d34f47e9f54806805d8c24e21b1683b71dabb249b5a5afa8a5c79
-    kube-network-policies v0.8.0:
-      netpol: 42195fccde0b257e213bbce22c525bf0db713560cc1307332def17fd09677971
-    kubernetes v1.37.3:
-      kube-apiserver: 741b108813ee0725f576e9c588ba13fdb4a78882701fb6e21a27ec3dd896dbe0
-      kube-controller-manager: e6a8d7f96a4678480adb02e3532d9456846e45487a7bc6454612fd50b4009543
-      kube-proxy: a1815b2b794a95a144c1fa030b32ba790b2a5515adc20f2400eb4159a9a4d0a7
-      kube-scheduler: c975835a48f9caa59dcf72eca5680c7e9b64cd0ff86317a80e7c39ebc6e78b39
-      kubectl: e1aa1d0e1d6f0ec3afe364e747141226779cb03662f7b7d2b121a191abb81091
-      kubelet: 52f6bada31b4f0a75565e535684be1bb1dfcfdc45db5335ce874c580be28fae4
-    local-path-provisioner v0.0.37:
-      local-path-provisioner: 9c1948cc3aef712ecbb29a82819877c1ae839d84471474b27ede0cbc29901637
     metallb v0.16.2:
       metallb-controller: 23d8e7d741e58ad6b655e3ece4ce022a0fe22b845df083c63ddb748c81b3d31b
       metallb-speaker: 913db15ab1f1a4bc81b73e0c082f176101bf4c4febb114648ac1387b85f0d411
-    metrics-server v0.8.1:
-      metrics-server: 858805016111b3fa4051d7df7e79d4f9d8016b047a5fd88cb573963655229cfa
     traefik v3.6.25:
       traefik: ecd42d5629d2d1afe900ba73e9bbefbcb7e5ba78ff0cc664be2937ffe26d6d9e
 
