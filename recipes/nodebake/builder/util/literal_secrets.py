@@ -20,6 +20,8 @@ _ASSIGNMENT: Final = re.compile(
     r"""^[ \t]*(?:export |- )?"?([\w.-]+)"?[ \t]*(?:=|: )[ \t]*["']?([^\s"']+)["',]*$""", re.M
 )
 _LIST_IN_UNIT: Final = re.compile(r"^[ \t]*(?:Environment|Options)[ \t]*=(.*)", re.M)  # of assignments, for systemd
+_LONG_OPTION: Final = re.compile(r"""(?<=\s)--[\w-]+=["']?[^\s"'$*][^\s"']*""")  # of a command, without a variable
+_NETRC_ENTRY: Final = re.compile(r"^[ \t]*(?:machine\s+\S+|default)\s+(?:login\s+\S+\s+)?password\s+(\S+)", re.M)
 _PLACEHOLDER: Final = re.compile(
     r"\{\{|\$[{(]|\$__|%\(|^(?:\$[A-Z_]+|\$[a-z_]+|<.*>|%.*%|%s|\*+|\.\.\.|\{\w*\})$"
     r"|^(?:/[\w.-]+){2,}$|^[a-z+]+://|^(?:vault|env|file):|^ENC\[|^[A-Z_]*(?:PASSWORD|SECRET|TOKEN)$"
@@ -75,9 +77,13 @@ def in_file(text: str) -> Iterator[Finding]:
     yield from _in_lines(text)
     yield from in_yaml(text)
     for match in _LIST_IN_UNIT.finditer(text):
-        line = text.count("\n", 0, match.start()) + 1
         for setting in re.split(r"[\s,]+", match[1]):
-            yield from _in_text(setting, line)
+            yield from _in_text(setting, _line_at(text, match.start()))
+    for number, line in enumerate(text.split("\n"), 1):
+        for option in _LONG_OPTION.findall(line):
+            yield from _in_text(option, number)
+    for match in _NETRC_ENTRY.finditer(text):
+        yield Finding("a password", match[1], _line_at(text, match.start(1)))
 
 
 def _in_document(text: str) -> list[Finding]:
@@ -163,3 +169,7 @@ def _texts(node: yaml.Node) -> dict[str, str]:
 
 def _line(node: yaml.Node) -> int:
     return node.start_mark.line + 1
+
+
+def _line_at(text: str, position: int) -> int:
+    return text.count("\n", 0, position) + 1

@@ -7,7 +7,7 @@ import tarfile
 import pytest
 
 from nodebake.builder.util.installation import RECIPES
-from nodebake.builder.util.literal_secrets import in_template, in_yaml
+from nodebake.builder.util.literal_secrets import in_file, in_template, in_yaml
 from tests.support import upstream
 from tests.support.upstream_files import FILES
 
@@ -81,6 +81,23 @@ def test_a_template_has_a_secret_unless_it_computes_the_value(data, lines):
     )
     template = f"---\n{start}stringData:\n  {data}\n{{{{- end }}}}\n"
     assert [finding.line for finding in in_template(template)] == lines
+
+
+@pytest.mark.parametrize(
+    ("text", "lines"),
+    [
+        ("[Service]\nExecStart=/usr/bin/mysqldump --user=backup --password=hunter2 shop\n", [2]),
+        ("#!/bin/sh\nagent \\\n  --api-token='hunter2' \\\n  --verbose\n", [3]),
+        ("machine files.example.org login backup password hunter2\n", [1]),
+        ("# for curl\r\ndefault\r\n  login backup\r\n  password hunter2\r\n", [4]),
+        ('agent --password="$1" --token=$TOKEN2 --password-file=/etc/agent --token=/run/agent/token\n', []),
+        ("case $1 in\n  --password=*) shift ;;\nesac\n", []),
+        ("password requisite pam_pwquality.so retry=3\n", []),
+        ("This machine is monitored. Never share your login or password with anybody.\n", []),
+    ],
+)
+def test_a_file_has_a_secret_in_a_command_or_in_the_format_of_netrc(text, lines):
+    assert [finding.line for finding in in_file(text)] == lines
 
 
 def test_the_examples_in_the_documents_have_no_secret():
