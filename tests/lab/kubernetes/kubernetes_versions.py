@@ -14,7 +14,7 @@ from tests.support.cache import DOWNLOADS
 CURRENT = load_components()["kubernetes"].version
 OLDEST = "v1.35.12"
 OLD = "v1.36.8"
-NEWEST = "v1.38.0-rc.0"
+NEWEST = "v1.38.0"
 
 
 def bake_at(bake: Baker, version: str) -> None:

@@ -295,13 +295,13 @@ metallb:
 
 traefik:
   version: v3.6.25
-  released: v3.7.13  # v3.6 gets no more fixes, and v3.7 needs a Go module that is not published
+  released: v3.7.20  # v3.6 gets no more fixes, and v3.7 needs a Go module that is not published
   install: image
-  # Digests of v3.7.13: several public repositories. Those of the definitions are from Kubespray.
+  # Digests of v3.7.20: several public repositories. Those of the definitions are from Kubespray.
   release:
     image: traefik:{version}
     member: usr/local/bin/{file}
-    sha256: 24841fe2de7304c149343d877d2923b4c8800a38ba015dea9174c23b20e344a0
+    sha256: 8301d6f60957a422f98918aacf2b01482abde3e74ead3719aabdb7c64045fe28
   modules:
     packages:
       traefik: github.com/traefik/traefik/v3/cmd/traefik
