@@ -214,7 +214,8 @@ def test_a_command_starts_kubectl_three_times(workstation: Workstation) -> None:
 def test_the_proxy_is_private_and_ends_with_the_command(workstation: Workstation, number: signal.Signals) -> None:
     """A terminal sends its signals to the whole process group. The fixture checks that the Job is deleted."""
     workstation.kubelets.clear()
-    with workstation.start("mkdir tmp; TMPDIR=$PWD/tmp exec setsid kubectl nodebake health") as process:
+    foreground = "env --default-signal setsid"  # a test run in the background inherits an ignored SIGINT
+    with workstation.start(f"mkdir tmp; TMPDIR=$PWD/tmp exec {foreground} kubectl nodebake health") as process:
         eventually(lambda: bool(list(workstation.stand.admin.items(PODS))), "the command waits for its pod")
         [path] = workstation.folder.glob("tmp/*/*")
         assert path.is_socket() and not (path.stat().st_mode | path.parent.stat().st_mode) & 0o077

@@ -8,7 +8,7 @@ import shlex
 import subprocess
 import uuid
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -64,6 +64,7 @@ def stand(binaries: Path, module_path: Path) -> Iterator[Stand]:
             eventually(
                 lambda: bool(stand.found("/api/v1/namespaces/default/serviceaccounts/default")), "pods can start"
             )
+            eventually(lambda: limits_new_volumes(stand), "the API server has loaded the admission policy")
             yield stand
 
 
@@ -98,7 +99,19 @@ def manifest(name: str, size: str) -> Json:
 def provision(stand: Stand, name: str, user: str = PROVISIONERS_USER, provisioner: str = PROVISIONER) -> str:
     """Create a claim of 1Gi with its volume, and return the URL path of the volume."""
     claim = stand.admin.call("POST", CLAIMS, manifest(name, "1Gi"))
-    uid = claim["metadata"]["uid"]
+    with connect(stand, user) as api:
+        created = api.call("POST", VOLUMES, volume(name, claim["metadata"]["uid"], provisioner))
+    wait_for_capacity(stand, name, "1Gi")
+    return f"{VOLUMES}/{created['metadata']['name']}"
+
+
+def limits_new_volumes(stand: Stand) -> bool:
+    with connect(stand, PROVISIONERS_USER) as api, suppress(ApiError):
+        return limit_of(api.call("POST", VOLUMES, volume("probe", "1", PROVISIONER), query={"dryRun": "All"})) > 0
+    return False
+
+
+def volume(name: str, uid: str, provisioner: str) -> Json:
     rule = {"key": "kubernetes.io/hostname", "operator": "In", "values": [NODE]}
     spec = {
         "accessModes": ["ReadWriteOnce"],
@@ -109,10 +122,7 @@ def provision(stand: Stand, name: str, user: str = PROVISIONERS_USER, provisione
         "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [rule]}]}},
     }
     metadata = {"name": f"pvc-{uid}", "annotations": {"pv.kubernetes.io/provisioned-by": provisioner}}
-    with connect(stand, user) as api:
-        api.call("POST", VOLUMES, {"metadata": metadata, "spec": spec})
-    wait_for_capacity(stand, name, "1Gi")
-    return f"{VOLUMES}/pvc-{uid}"
+    return {"metadata": metadata, "spec": spec}
 
 
 def wait_for_capacity(stand: Stand, name: str, size: str) -> None:
