@@ -51,6 +51,7 @@ SLOWEST_FILES = (
     "test_controller.py",
     "test_dodo.py",
     "test_etcd_healing.py",
+    "test_chart_installer.py",
     "test_artifacts.py",
     "test_dodo_interruptions.py",
     "test_release_path.py",
@@ -59,6 +60,8 @@ SLOWEST_FILES = (
     "test_repeatable.py",
     "test_update_build.py",
     "test_limits_on_machine.py",
+    "test_restore_claim.py",
+    "test_rollback.py",
 )
 # By default, Hypothesis fails a test if an example is slow, unless the variable CI is set. That happens on a busy
 # computer, and in a new clone, where Hypothesis first builds its table of Unicode characters.
@@ -100,7 +103,7 @@ def pytest_report_header() -> str:
 
 
 def selects_built_tests(config: pytest.Config) -> bool:
-    return config.option.markexpr in ("built and not long", "built and not (gate or long)", "gate")
+    return config.option.markexpr in ("built and not long", "built and not (gate or long)", "gate and not long")
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:

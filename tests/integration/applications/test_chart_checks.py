@@ -48,7 +48,7 @@ from tests.support.applications.charts import REMOTE_SCHEMA, job, package, publi
 from tests.support.builder.build_host import FILE, NOW, Host
 from tests.support.builder.progress import by_name
 
-pytestmark = pytest.mark.built  # they need helm
+pytestmark = [pytest.mark.built, pytest.mark.gate]  # they need helm
 
 
 @pytest.fixture

@@ -83,7 +83,7 @@ from tests.support.applications.removals import confirm_target, plan_for, status
 from tests.support.kubernetes.plane import Stand, bake, begun, eventually, is_ready
 from tests.support.machines.layout import Running, on_loopback
 
-pytestmark = pytest.mark.built  # they need helm
+pytestmark = [pytest.mark.built, pytest.mark.gate]  # they need helm
 HOOK = job("hook", "app:1", "helm.sh/hook: 'pre-install,pre-upgrade'")
 WAITING_HOOK = f"{{{{ if .Values.wait }}}}\n{HOOK}{{{{ end }}}}"
 SERVICE = (

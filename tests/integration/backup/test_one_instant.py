@@ -24,7 +24,7 @@ from tests.support.backup.reading_node import COUNTER
 from tests.support.kubernetes.plane import Stand, begun, is_ready
 from tests.support.machines.layout import on_loopback
 
-pytestmark = [pytest.mark.built, pytest.mark.needs("root", "age")]
+pytestmark = [pytest.mark.built, pytest.mark.gate, pytest.mark.needs("root", "age")]
 
 NAMES = ["shop/files", "shop/rows"]
 # Two pods hand a number back and forth. At any instant, the files are ahead of the rows by at most one.

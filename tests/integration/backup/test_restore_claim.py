@@ -51,7 +51,7 @@ from tests.support.applications import operators
 from tests.support.backup import backup_plane, volume_nodes, volume_site
 from tests.support.kubernetes.plane import Stand, eventually
 
-pytestmark = [pytest.mark.built, pytest.mark.needs("root")]
+pytestmark = [pytest.mark.built, pytest.mark.gate, pytest.mark.needs("root")]
 
 NODE = "worker-1"
 SHOP = "/api/v1/namespaces/shop"

@@ -38,7 +38,7 @@ from tests.support.content_service import content
 from tests.support.kubernetes.plane import eventually
 from tests.support.machines.layout import Layout
 
-pytestmark = [pytest.mark.built, pytest.mark.needs("root")]
+pytestmark = [pytest.mark.built, pytest.mark.gate, pytest.mark.needs("root")]
 
 MB = 1 << 20
 NO_RESTIC = "import importlib; importlib.reload(sandboxed_restic); sandboxed_restic.paths.PROGRAMS = Path('/none')"

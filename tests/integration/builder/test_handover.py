@@ -33,7 +33,7 @@ from tests.support.builder.doit_runs import artifacts_of, tasks_in
 from tests.support.install import manifests
 from tests.support.manual import runbook
 
-pytestmark = pytest.mark.needs("openssl")
+pytestmark = [pytest.mark.gate, pytest.mark.needs("openssl")]
 COPY, KEY, LIST, FILES, ADDED = (step for step in runbook.steps("hand-over-and-verify-media") if step.commands)
 SEED = "seeds/worker-1.iso"
 SBOM = "os/amd64.cdx.json"

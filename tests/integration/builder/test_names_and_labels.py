@@ -17,6 +17,8 @@ from tests.support.builder.rendered import texts
 from tests.support.kubernetes import plane
 from tests.support.machines.layout import on_loopback
 
+pytestmark = pytest.mark.gate
+
 PLANE = "cp-1.fra1.example.internal"
 WORKER = "gpu-1.fra1.example.internal"
 TEXT = f"""\

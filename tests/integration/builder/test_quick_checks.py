@@ -30,7 +30,7 @@ from tests.support.applications.charts import job
 from tests.support.builder.build_host import FILE, Host
 from tests.support.updates.receipts import send
 
-pytestmark = pytest.mark.built  # they need helm
+pytestmark = [pytest.mark.built, pytest.mark.gate]  # they need helm
 KEY = bytes(32)
 LIMITS = "spec: {limits: [{type: PersistentVolumeClaim, max: {storage: 1Gi}}]}"
 

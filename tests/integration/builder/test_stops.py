@@ -9,7 +9,7 @@ from tests.conftest import copy_project
 from tests.support.applications.chart_site import claim
 from tests.support.builder.doit_runs import add_cluster, tasks_in
 
-pytestmark = pytest.mark.built
+pytestmark = [pytest.mark.built, pytest.mark.gate]
 SITE = """\
 apiVersion: nodebake/v1
 name: site

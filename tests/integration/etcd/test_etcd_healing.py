@@ -27,6 +27,8 @@ from tests.support.etcd.members import Members
 from tests.support.kubernetes.plane import eventually
 from tests.support.machines.layout import on_loopback
 
+pytestmark = pytest.mark.gate
+
 PLANES = ("control-1", "control-2", "control-3")
 
 

@@ -46,6 +46,8 @@ from tests.support.needs import require
 from tests.support.security.certificates import private_ca
 from tests.support.servers import serving, status
 
+pytestmark = pytest.mark.gate
+
 UNITS = overlays.OVERLAYS / "kubelet/etc/systemd/system"
 PINNED = "io.cri-containerd.pinned"
 

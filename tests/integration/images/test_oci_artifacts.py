@@ -42,7 +42,7 @@ from tests.support.kubernetes.plane import begun, eventually, is_ready
 from tests.support.machines.layout import Layout, on_loopback
 from tests.support.servers import body, status
 
-pytestmark = pytest.mark.built  # Helm and cosign are not among the requirements of the quicker tests
+pytestmark = [pytest.mark.built, pytest.mark.gate]  # they need helm and cosign
 CHART = "registry.example/charts/app"
 APP = "registry.example/app:1"
 SERVICE = "nodebake-registry.kube-system.svc"

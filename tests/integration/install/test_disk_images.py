@@ -17,7 +17,11 @@ from tests.conftest import copy_project
 from tests.support.builder.cluster_files import SMALL, merged
 from tests.support.builder.doit_runs import BuildHost, add_cluster, edited, sha256, tasks_in
 
-pytestmark = [pytest.mark.built, pytest.mark.needs("sgdisk", "sfdisk", "mcopy", "fsck.vfat", "bsdtar")]
+pytestmark = [
+    pytest.mark.built,
+    pytest.mark.gate,
+    pytest.mark.needs("sgdisk", "sfdisk", "mcopy", "fsck.vfat", "bsdtar"),
+]
 
 IMAGE = "disks/worker-1.raw.gz"
 MIB = 1 << 20

@@ -28,6 +28,8 @@ from tests.support.kubernetes import oidc, plane
 from tests.support.machines.layout import IMAGES, on_loopback, reserve_network
 from tests.support.security import company_ca
 
+pytestmark = pytest.mark.gate
+
 VALID = """\
 kubernetes:
   apiServer:

@@ -21,7 +21,7 @@ from tests.support.needs import require, unavailable
 from tests.support.network import namespaces
 from tests.support.network.namespaces import Host
 
-pytestmark = pytest.mark.built
+pytestmark = [pytest.mark.built, pytest.mark.gate]
 
 TEXT = """\
 apiVersion: nodebake/v1

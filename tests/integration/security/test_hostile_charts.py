@@ -30,7 +30,7 @@ from tests.support.builder.build_host import FILE, NOW, Host
 from tests.support.builder.progress import by_name
 from tests.support.images.image_archives import docker, tar_of
 
-pytestmark = pytest.mark.built  # they need helm
+pytestmark = [pytest.mark.built, pytest.mark.gate]  # they need helm
 PASSWORD = b"correct-horse"
 ENCODED = PASSWORD.hex()
 LOOKUP = '(dig "data" "password" "YQ==" (lookup "v1" "Secret" "default" "database") | b64dec | printf "%x")'

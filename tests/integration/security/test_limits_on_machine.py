@@ -36,6 +36,8 @@ from tests.support import samples
 from tests.support.kubernetes.plane import CLIENT, KEY, Stand, begun, eventually, is_ready, request_pem
 from tests.support.machines.layout import on_loopback
 
+pytestmark = pytest.mark.gate
+
 KEEP_AUDIT = [sys.executable, "-BI", str(overlays.AGENT), "keep-audit"]
 EVENTS = "/api/v1/namespaces/default/events"
 REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"

@@ -28,6 +28,8 @@ from tests.support import samples
 from tests.support.kubernetes.plane import Stand, begun, eventually, is_ready
 from tests.support.machines.layout import on_loopback
 
+pytestmark = pytest.mark.gate
+
 BINDINGS = "/apis/rbac.authorization.k8s.io/v1/namespaces/kube-system/rolebindings"
 COPIED = datetime(2027, 1, 5, 18, tzinfo=UTC)
 SECRET = "correct-horse"

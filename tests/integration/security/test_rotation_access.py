@@ -35,7 +35,7 @@ from tests.support.kubernetes.plane import Stand, begun, eventually
 from tests.support.machines.layout import on_loopback
 from tests.support.updates.generations import NEWEST
 
-pytestmark = pytest.mark.needs("openssl")
+pytestmark = [pytest.mark.gate, pytest.mark.needs("openssl")]
 FIRST_PORT = 6443
 SECOND_PORT = 6445
 BINDING = f"/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/{ADMIN_BINDING}"

@@ -34,7 +34,7 @@ from tests.support.kubernetes.plane import RECORD, Stand, begun, eventually
 from tests.support.machines.layout import IMAGES, Layout, on_loopback
 from tests.support.updates.generations import ADOPTION, FIRST, FORK, NEWEST
 
-pytestmark = pytest.mark.needs("age")
+pytestmark = [pytest.mark.gate, pytest.mark.needs("age")]
 STATE_FILES = (paths.GENERATION, paths.FACTS, paths.VERSIONS, paths.KEY_STATE, paths.SIGNING_PUBLIC_KEY)
 PRELUDE = """
 import sys

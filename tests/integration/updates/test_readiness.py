@@ -35,7 +35,7 @@ from tests.support.applications import charts
 from tests.support.kubernetes.plane import Stand, begun, eventually, is_ready
 from tests.support.machines.layout import on_loopback
 
-pytestmark = pytest.mark.built
+pytestmark = [pytest.mark.built, pytest.mark.gate]
 APPS = "/apis/apps/v1/namespaces/default"
 CONTROLLERS = "--controllers=-node-lifecycle-controller"  # the test decides when the Node is offline
 FIRST, SECOND, THIRD = (Build(Generation(number, f"id-{number}"), "digest") for number in (1, 2, 3))

@@ -49,7 +49,7 @@ from tests.support.kubernetes.plane import UNDO_RECORDS, Stand, begun, is_ready
 from tests.support.machines.layout import on_loopback
 from tests.support.upstream_files import FILES
 
-pytestmark = pytest.mark.built
+pytestmark = [pytest.mark.built, pytest.mark.gate]
 
 VAULT_KEY = """
 {{- if not .Values.existingSecret }}

@@ -30,7 +30,7 @@ from tests.support.machines.layout import on_loopback
 from tests.support.updates.coordinator import STARTED
 from tests.support.updates.generations import FIRST, build, target_after
 
-pytestmark = [pytest.mark.built, pytest.mark.needs("root", "age")]
+pytestmark = [pytest.mark.built, pytest.mark.gate, pytest.mark.needs("root", "age")]
 
 CLAIM = "shop/files"
 
