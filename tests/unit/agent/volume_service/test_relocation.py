@@ -57,7 +57,11 @@ def test_a_vacated_volume_cannot_be_released_and_its_data_is_listed(system: Syst
 
 @pytest.mark.parametrize(
     "put_aside",
-    [relocation.vacate, replacement.set_clone_aside, partial(replacement.replace_data, subdirectory="", fill=None)],
+    [
+        relocation.vacate,
+        replacement.set_clone_aside,
+        pytest.param(partial(replacement.replace_data, subdirectory="", fill=None), marks=pytest.mark.needs("root")),
+    ],
 )
 def test_the_replaced_data_of_two_volumes_has_different_names(system: System, put_aside, monkeypatch) -> None:
     """The reports advise `nodebake free NAME`, which deletes the data of all volumes that have this name."""
