@@ -27,7 +27,7 @@ from nodebake.protocol.errors import AgentError
 
 _MOUNT_POINT = Path("/written")
 # With sectors of 4096 bytes, any disk can replace one half of a mirror. -K: a discard can take minutes.
-_FORMAT_ROOT = ("mkfs.xfs", "-f", "-K", "-L", "nodebake", "-s", "size=4096", "-c", f"options={os_image.XFS_FEATURES}")
+_FORMAT_ROOT = ("mkfs.xfs", "-f", "-K", "-s", "size=4096", "-c", f"options={os_image.XFS_FEATURES}")
 # In bytes
 _CHUNK = 1 << 20
 _BLOCK = 4096
@@ -77,7 +77,7 @@ class Installation:
             volume = stack.enter_context(_new_array(halves, self._array_uuid)) if self._array_uuid else halves[0]
             if self._recovery_key:
                 volume = stack.enter_context(encryption.encrypted(volume, self._recovery_key))
-            run(*_FORMAT_ROOT, volume)
+            run(*_FORMAT_ROOT, "-L", disk_layout.ROOT_LABEL, volume)
             folder = stack.enter_context(mounted(volume, "xfs", _MOUNT_POINT, "rw"))
             for name in (disk_layout.TARBALL, disk_layout.RECOVERY_KEY):
                 (folder / name).parent.mkdir(0o700, parents=True)

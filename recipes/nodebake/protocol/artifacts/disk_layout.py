@@ -19,6 +19,7 @@ ROOT_START = ESP_START + ESP_SIZE
 ETCD_SHARE = 0.25  # of the root file system is reserved for etcd, unless etcd has its own disk
 ETCD_MAX_BYTES = 32 << 30  # the largest database (8 GiB), two copies during a recovery, and the log
 ROOT_NAME = "nodebake-root"  # of the partition, and of a disk image's file system
+ROOT_LABEL = "nb-root"  # of the installer's XFS, which allows 12 characters. "nodebake" would hide payloads.iso
 TARBALL = f"{paths.INSTALLER_SEED.lstrip('/')}/node.tar"  # in the root partition
 PAYLOAD = f"{paths.INSTALLER_SEED.lstrip('/')}/{VOLUME_ARCHIVE}"  # only if the seed has this file
 RECOVERY_KEY = paths.RECOVERY_KEY.lstrip("/")  # only in an encrypted root partition
