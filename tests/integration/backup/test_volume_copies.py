@@ -43,6 +43,7 @@ from nodebake.agent.etcd import backup_target, backups, database, uploads
 from nodebake.agent.host import generations
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
+from nodebake.agent.kube import masters
 from nodebake.agent.kube.client import MERGE
 from nodebake.agent.kube.resources import VOLUMES
 from nodebake.agent.metrics import copies as metrics
@@ -781,7 +782,8 @@ def test_a_command_that_loses_the_lease_fails_and_claims_no_saved_objects(disk_s
     save_objects = Saver._save_objects
 
     def after_a_takeover(saver: Saver) -> None:
-        target_status.update(disk_site.plane.control_plane, token=str(uuid.uuid4()))
+        with masters.connect(disk_site.system, lease.USER) as api:  # each namespace has a thread, which needs a client
+            target_status.update(api, token=str(uuid.uuid4()))
         assert saver._session.should_end.wait(60)
         save_objects(saver)
 
