@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -38,7 +39,9 @@ def module_folders() -> Iterator[tuple[str, Path]]:
     yield "stdlib", Path(subprocess.check_output([go, "env", "GOROOT"], text=True).strip())
     for go_mod in sorted(MODULES.glob("*/go.mod")):
         command = [str(go), "mod", "download", "-json", *required_modules(go_mod)]
-        output = subprocess.check_output(command, cwd=go_mod.parent, text=True)
+        with tempfile.TemporaryDirectory() as copy:  # go adds the modules that no program imports to go.sum
+            shutil.copytree(go_mod.parent, copy, dirs_exist_ok=True)
+            output = subprocess.check_output(command, cwd=copy, text=True)
         for module in json.loads("[" + output.replace("}\n{", "},{") + "]"):
             yield module["Path"], Path(module["Dir"])
 
