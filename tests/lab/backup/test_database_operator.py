@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.machine.data_disks import mount_unit
 from tests.lab.backup import gallery, pauses, plant
 from tests.lab.harness import checks
@@ -187,7 +188,7 @@ def roll_back_with_data(site: Site) -> None:
 
 
 def lose_a_replica(site: Site) -> None:
-    """Run the command that status prints."""
+    """Run the command that status prints, and then the one in its plan."""
     lab = site.lab
     primary = plant.primary(lab)
     name, pod = next((name, pod) for name, pod in plant.instances(lab).items() if name != primary)
@@ -199,10 +200,11 @@ def lose_a_replica(site: Site) -> None:
 
     def remedies() -> list[str]:
         problems = json.loads(machine.run("nodebake status --json", check=False).stdout)["problems"]
-        return re.findall(rf"{plant.NAMESPACE}/{name} is gone.*copy it: (.*)", "\n".join(problems))
+        return re.findall(rf"{plant.NAMESPACE}/{name} is gone\. Run: (.*)", "\n".join(problems))
 
     [remedy] = lab.wait(remedies, BOOT, "status names the lost volume")
-    on_workstation(lab, remedy)
+    [rebuild] = re.findall("have a new one built: (.*)", on_workstation(lab, remedy, ExitCode.FAILURE))
+    on_workstation(lab, rebuild)
     site.check()
     wait_healthy(machine)
 
