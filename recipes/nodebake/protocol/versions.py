@@ -12,7 +12,7 @@ from . import paths
 from .errors import UpdateError
 from .typed_json import APPLY_AGAIN, Reader
 
-NODEBAKE_VERSION = "0.6.0.dev0"
+NODEBAKE_VERSION = "0.6.0"
 REQUIRED_NODEBAKE = "0.5.0"  # the oldest release from which a cluster can be updated
 COMPONENTS = ("kubernetes", "etcd", "runc")
 KUBELET_SKEW = 3  # minor versions by which a kubelet may be older than the API server
