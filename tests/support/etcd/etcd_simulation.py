@@ -352,8 +352,14 @@ class World:
         self.cut_power(machine)
         writes = set(machine.folder.writes)
         machine.folder = replacement
-        readable = [other.folder.writes for other in self.machines.values() if not other.folder.is_damaged]
+        readable = [other.folder.writes for other in self.machines.values() if self.keeps_its_data(other)]
         self.destroyed |= writes.difference(*readable)
+
+    @staticmethod
+    def keeps_its_data(machine: Machine) -> bool:
+        """A stopped member that has decided to set its data aside cannot learn of a fault in time."""
+        is_leaving = machine.pending and isinstance(machine.pending[1], SetAside) and not machine.is_running
+        return not machine.folder.is_damaged and not is_leaving
 
     def reinstall(self, machine: Machine) -> None:
         """Give a machine a new disk, and any ISO that was ever built for it."""

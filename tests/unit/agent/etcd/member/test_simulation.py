@@ -69,6 +69,16 @@ def test_the_simulation_excuses_data_that_was_set_aside_only_when_its_last_disk_
     assert world.destroyed == world.acknowledged
 
 
+def test_the_simulation_excuses_a_disk_that_is_lost_while_another_member_sets_its_data_aside() -> None:
+    """The result equals that of a disk which is lost just afterwards: the writes remain in the data set aside."""
+    world = World(473906469437)
+    world.run()
+    [raft] = world.serving()
+    lost = world.acknowledged - world.given_up - set(raft.log)
+    archived = [folder.writes for machine in world.machines.values() for folder in machine.archive.values()]
+    assert any(lost.intersection(writes) for writes in archived)
+
+
 def test_the_simulation_finds_a_wrong_founding_that_keeps_serving(monkeypatch: pytest.MonkeyPatch) -> None:
     prevails = decide._prevails
     monkeypatch.setattr(decide, "_prevails", lambda *pair: any(side.replaces for side in pair) and prevails(*pair))
